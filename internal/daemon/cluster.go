@@ -189,7 +189,7 @@ func (m *memberRole) newPilot() *autopilot.Pilot {
 		PinLeader: func(ctx context.Context, to member.Member, leader member.ID) error {
 			return m.transport.Client().PinLeader(ctx, to.PeerURLs, leader)
 		},
-		VerifyCopy:  func(ctx context.Context, id member.ID) error { return m.maintenance.VerifyCopy(ctx, id) },
+		VerifyCopy:  func(ctx context.Context, id member.ID) (bool, error) { return m.maintenance.VerifyCopy(ctx, id) },
 		Undersized:  func() bool { return m.maintenance.Undersized() },
 		LacksCAKeys: m.certificates.lacksCAKeys, Notices: m.info.notices, Logger: m.logger,
 	})

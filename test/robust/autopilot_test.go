@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -124,6 +125,31 @@ func TestSpareReplacesADeadVoter(t *testing.T) {
 	c.Members[1].Kill()
 	testkit.Retry(t, "a write succeeds", func(ctx context.Context) error { return errOf(client.Put(ctx, "k", "v")) })
 	awaitAnyLog(t, "m2 is down; there is no spare", c.Members[0], spare)
+}
+
+func TestAutopilotKeepsADeadVoterIfOnlyCopiesConfirmTheData(t *testing.T) {
+	t.Parallel()
+	kvd := oracle.Kvd(t)
+	c := startAutopilotCluster(t, kvd, kvd, kvd)
+	client := c.Client(t, 0)
+	startLearner(t, c, "--spare")
+	copied, dead := c.Members[1], c.Members[2]
+	for _, m := range c.Members[:2] {
+		awaitFile(t, filepath.Join(m.DataDir, "member/kvd/roles.json"), fmt.Sprint(awaitMembers(t, client, "m1", "m2", "m3", "m4*")["m3"]))
+	}
+	dead.Kill()
+	copied.Stop()
+	marker := filepath.Join(copied.DataDir, "member/kvd/unverified-copy")
+	testkit.Must(t, os.WriteFile(marker, []byte("1"), 0o600)) // It has received a snapshot.
+	copied.Restart()
+	awaitAnyLog(t, "m3 is down, but may have the only intact data", c.Members[:2]...)
+	awaitMembers(t, client, "m1", "m2", "m3", "m4*")
+
+	dead.Restart()
+	testkit.Eventually(t, "the copy is confirmed", func() bool {
+		_, err := os.Stat(marker)
+		return errors.Is(err, os.ErrNotExist)
+	})
 }
 
 func TestSpareDoesNotBlockARejoin(t *testing.T) {

@@ -297,27 +297,70 @@ func (m *model) beginRejoin(id member.ID) {
 	m.at(e).Name, m.at(e).Role.Spare = old.Name, false
 }
 
-func TestSpareReplacesAVoterThatDiesWhileItRejoins(t *testing.T) {
-	m := newModel()
-	m.beginRejoin(c)
-	m.at(e).Ready = false // It is receiving a large snapshot.
-	m.replaceFor(time.Hour)
-	m.wantLast(t, actionNone, "")
-	m.setUp(e, false)
-	m.replaceFor(10 * time.Minute)
-	m.wantActions(t)
-	m.replaceFor(time.Second)
-	m.wantActions(t, actionRemove, actionPromote, actionClear)
-	m.wantVoters(t, a, b, d)
+func TestSpareReplacesAVoterThatDoesNotFinishItsRejoin(t *testing.T) {
+	for name, test := range map[string]struct {
+		change func(*model)
+		action action
+	}{
+		"it dies":                   {func(m *model) { m.setUp(e, false) }, actionWait},
+		"it never receives data":    {func(m *model) { m.at(e).Ready = false }, actionNone},
+		"it is not promoted":        {func(*model) {}, actionNone},
+		"an older kvd has begun it": {func(m *model) { m.loseRecord() }, actionNone},
+	} {
+		t.Run(name, func(t *testing.T) {
+			m := newModel()
+			m.replaceFor(2 * time.Minute) // The time before the rejoin does not count.
+			m.beginRejoin(c)
+			test.change(m)
+			m.replaceFor(9 * time.Minute)
+			m.wantActions(t)
+			m.wantLast(t, test.action, "")
+			m.replaceFor(2 * time.Minute)
+			m.wantVoters(t, a, b, d)
+			if len(m.Members) > 3 || m.Record != 0 {
+				t.Errorf("the learner or the record remains after %v", m.actions)
+			}
+		})
+	}
 }
 
-func TestSpareReplacesARejoiningVoterThatCannotBePromoted(t *testing.T) {
+// loseRecord leaves only the ID of the learner e as a sign of its rejoin.
+func (m *model) loseRecord() (learner *survey.Member) {
+	m.Record = 0
+	learner = m.at(e)
+	learner.ID = survey.Origin{At: m.Now, Voter: true}.ID(learner.PeerURLs)
+	return learner
+}
+
+func TestSpareDoesNotFillAVacancyThatIsUnclear(t *testing.T) {
+	for reason, change := range map[string]func(*model){
+		"may be a tie-breaker": func(m *model) {
+			learner := m.loseRecord()
+			learner.Role, learner.RoleKnown = nil, false
+		},
+		"several learners": func(m *model) {
+			m.Members = append(m.Members, survey.Member{Member: member.Member{ID: e + 1, Learner: true}, Presence: survey.Down})
+		},
+	} {
+		m := newModel()
+		m.beginRejoin(c)
+		m.setUp(e, false)
+		change(m)
+		m.replaceFor(11 * time.Minute)
+		m.wantActions(t)
+		m.wantLast(t, actionBlocked, reason)
+	}
+}
+
+func TestEachRejoinGetsItsOwnTime(t *testing.T) {
 	m := newModel()
 	m.beginRejoin(c)
-	m.replaceFor(10 * time.Minute)
+	m.replaceFor(9 * time.Minute)
+	m.at(e).ID = c
+	m.at(c).Learner = false
+	m.beginRejoin(b)
+	m.replaceFor(9 * time.Minute)
 	m.wantActions(t)
-	m.replaceFor(time.Minute)
-	m.wantVoters(t, a, b, d)
 }
 
 func TestSpareWithTheNameOfTheLostHostTakesItsPlace(t *testing.T) {

@@ -39,7 +39,7 @@ type Dependencies struct {
 	// PinLeader calls Pilot.Pin on another member.
 	PinLeader func(ctx context.Context, m member.Member, leader member.ID) error
 	// VerifyCopy returns an error unless a learner's data allows its promotion; see maintenance.Manager.VerifyCopy.
-	VerifyCopy func(ctx context.Context, learner member.ID) error
+	VerifyCopy func(ctx context.Context, learner member.ID) (isConfirmed bool, err error)
 	// Undersized reports whether this member is a learner whose quotas are too small for the data.
 	Undersized func() bool
 	// LacksCAKeys returns the value of rolling.Role.LacksCAKeys.
@@ -62,6 +62,7 @@ type Pilot struct {
 	balancer    balancer
 	verified    member.ID // the spare whose data was last verified
 	verifiedAt  time.Time
+	isConfirmed bool // a quorum of the voters has that data, without counting copies
 	storedRoles []byte
 
 	mu          sync.Mutex
@@ -192,14 +193,23 @@ func (p *Pilot) needsResponses(c survey.Cluster) bool {
 func (p *Pilot) replace(ctx context.Context, o *observation, d decision) {
 	spare := d.Steps[slices.IndexFunc(d.Steps, func(s replace.Step) bool { return s.Kind == replace.Promote })].Member
 	if p.verified != spare.ID || time.Since(p.verifiedAt) > verifiedFor {
-		if err := p.VerifyCopy(ctx, spare.ID); err != nil {
+		isConfirmed, err := p.VerifyCopy(ctx, spare.ID)
+		if err != nil {
 			p.report(ctx, notice.Autopilot, holdf(notice.Waiting, "a voter is missing, but the spare %s is not promoted: %v",
 				spare.Name, err), nil)
 			return
 		}
 		p.verified = spare.ID
 		p.verifiedAt = time.Now()
+		p.isConfirmed = isConfirmed
 		return
+	}
+	for _, s := range d.Steps {
+		if s.Kind == replace.Remove && !s.Member.Learner && !p.isConfirmed {
+			p.report(ctx, notice.Autopilot, holdf(notice.Blocked, "%s is down, but may have the only intact data, because too many of "+
+				"the other voters have unverified copies; start it, or replace it manually", s.Member.Name), nil)
+			return
+		}
 	}
 	err := replace.Execute(ctx, replace.Fenced(p.Replica, o.Cluster), d.Steps, func(s replace.Step) {
 		if s.Kind == replace.Remove {

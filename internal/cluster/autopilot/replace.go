@@ -20,9 +20,10 @@ type replacer struct {
 
 	term          uint64 // of the last observation; the streaks begin anew in each term
 	silent, ready streaks
-	idleSince     time.Time   // since when no host has been receiving data for the open vacancy; zero otherwise
-	spares        []member.ID // of the last observation
-	replacedAt    time.Time   // when a spare was last seen to become a voter
+	record        survey.Record // of the last observation
+	openSince     time.Time     // since when the present vacancy has been open
+	spares        []member.ID   // of the last observation
+	replacedAt    time.Time     // when a spare was last seen to become a voter
 }
 
 // decide returns the next steps.
@@ -37,7 +38,7 @@ func (r *replacer) decide(o observation) decision {
 		r.term = o.Term
 		r.silent = nil
 		r.ready = nil
-		r.idleSince = time.Time{}
+		r.openSince = o.Now
 	}
 	vacancy := o.Vacancy()
 	down := voters.Where(survey.Member.IsDown)
@@ -69,14 +70,9 @@ func (r *replacer) track(o *observation, vacancy survey.Vacancy) {
 	r.ready = r.ready.update(o, func(m survey.Member) bool {
 		return m.IsSpare() && m.Ready && !living.Any(func(voter survey.Member) bool { return !survey.Linked(m, voter) })
 	})
-	// A learner that has the data promotes itself within moments, unless something keeps it from that.
-	isBusy := func(m survey.Member) bool { return !m.IsDown() && (!m.Ready || o.RecordAge < replace.Turn) }
-	isProgressing := o.Members.Where(vacancy.MayAwait).Any(isBusy)
-	switch {
-	case vacancy.Phase != survey.Open, isProgressing, !isWitnessed:
-		r.idleSince = time.Time{}
-	case r.idleSince.IsZero():
-		r.idleSince = o.Now
+	if vacancy.Phase != survey.Open || o.Record != r.record {
+		r.record = o.Record
+		r.openSince = o.Now
 	}
 }
 
@@ -136,23 +132,29 @@ func (r *replacer) begin(o *observation, dead survey.Member) decision {
 	return promotion(steps, spare)
 }
 
-// fill decides whether a spare takes the place of a voter that has been removed. A vacancy that is
-// meant for a rejoining host goes to a spare once that host has made no progress for DeadAfter.
+// fill decides whether a spare takes the place of a voter that has been removed. A vacancy that is meant
+// for a rejoining host goes to a spare after DeadAfter, as it would if that host had stayed down. Nothing
+// shows reliably whether a learner makes progress.
 func (r *replacer) fill(o *observation, v survey.Vacancy) decision {
 	what := "a dead voter was removed"
 	request := replace.Request{Automatic: true, Stop: replace.AfterRemoval}
 	if !v.ForSpare {
-		what = "a voter was removed in order to rejoin, and its host is down or cannot be promoted"
+		what = "a voter was removed in order to rejoin, and has not returned"
 		learners := o.Members.Where(v.MayAwait)
-		isRecent := func(m survey.Member) bool { return m.IsDown() && !r.silent.lasted(m.ID, o.Now, r.Timers.DeadAfter) }
+		isRunning := func(m survey.Member) bool { return !m.IsDown() }
+		isDue := o.Now.Sub(r.openSince) >= r.Timers.DeadAfter
 		switch {
-		case r.idleSince.IsZero():
+		case !isDue && learners.Any(isRunning):
 			return decision{}
-		case o.Now.Sub(r.idleSince) < r.Timers.DeadAfter, learners.Any(isRecent):
+		case !isDue:
 			return holdf(notice.Waiting, "%s; a spare takes its place after %s", what, r.Timers.DeadAfter)
-		}
-		// If the host's learner stayed, it could return and promote itself beside the spare.
-		if len(learners) > 0 {
+		case len(learners) > 1:
+			return holdf(notice.Blocked, "%s; several learners (%s) may be its own; remove those that will not start",
+				what, learners.Labels())
+		case len(learners) == 0:
+		case o.Record == 0 && !learners[0].RoleKnown:
+			return holdf(notice.Blocked, "%s; its role was not recorded, so it may be a tie-breaker; replace it manually", what)
+		default: // If the host's learner stayed, it could return and promote itself beside the spare.
 			request.Old = learners[0].ID
 		}
 	}

@@ -45,24 +45,25 @@ type comparisons struct {
 	last map[member.ID]comparison
 }
 
-// VerifyCopy returns nil if the given member may be promoted: its data matches the data of a member other
+// VerifyCopy returns no error if the given member may be promoted: its data matches the data of a member other
 // than its source, and no voter contradicts it unless a quorum confirms it. Any member may call it, for
 // itself or for another one. It is safe for concurrent use.
 //
 // A new member gets its data from one voter, whose disk may have damaged it. Nothing records which voter
 // that was, so two members must match, unless there is only one voter. Those may be copies themselves. The
-// member then gets its vote in Raft, but no say in a corruption check until tally.confirms its data.
+// member then gets its vote in Raft, but no say in a corruption check until tally.confirms its data, which
+// isConfirmed reports.
 //
 // The call makes the members read all their data, so it can take minutes, and needs no deadline. A
 // caller may repeat it at any rate: it gets the same result until a pause has passed. The error's
 // text is stable and suits a notice. If it wraps ErrCopyDiffers, it ends with a remedy.
-func (m *Manager) VerifyCopy(ctx context.Context, id member.ID) error {
+func (m *Manager) VerifyCopy(ctx context.Context, id member.ID) (isConfirmed bool, err error) {
 	all := &m.comparisons
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	last := all.last[id]
 	if time.Now().Before(last.repeatAt) {
-		return last.err
+		return false, last.err
 	}
 	delete(all.last, id)
 	snapshot := m.env.marker.snapshot()
@@ -71,9 +72,9 @@ func (m *Manager) VerifyCopy(ctx context.Context, id member.ID) error {
 	c := m.env.compareCopy(ctx, id, max(m.env.options.HashTimeout, 2*last.took))
 	switch {
 	case c.isConfirmed && id == m.env.ID && applied >= snapshot:
-		return m.env.marker.clear(snapshot)
+		return true, m.env.marker.clear(snapshot)
 	case c.isConfirmed, ctx.Err() != nil:
-		return c.err
+		return c.isConfirmed, c.err
 	case errors.Is(c.err, errNotCompared):
 		c.repeatAt = time.Now().Add(c.took)
 	default:
@@ -83,7 +84,7 @@ func (m *Manager) VerifyCopy(ctx context.Context, id member.ID) error {
 		all.last = map[member.ID]comparison{}
 	}
 	all.last[id] = c
-	return c.err
+	return false, c.err
 }
 
 // compareCopy makes one attempt of VerifyCopy.
@@ -230,7 +231,7 @@ func (m *Manager) runVerification(ctx context.Context) {
 		if snapshot := m.env.marker.snapshot(); snapshot == 0 || e.Member.View().Applied < snapshot {
 			continue
 		}
-		err := m.VerifyCopy(ctx, e.ID)
+		_, err := m.VerifyCopy(ctx, e.ID)
 		if err != nil && err.Error() != logged && ctx.Err() == nil {
 			logged = err.Error()
 			e.Logger.Warn("failed to verify the snapshot that this member has received; retrying", "error", err)
@@ -274,7 +275,7 @@ func (m *Manager) promoteSelf(ctx context.Context, self member.Member) error {
 	if m.Undersized() {
 		return errors.New(notice.Undersized)
 	}
-	if err := m.VerifyCopy(ctx, e.ID); err != nil {
+	if _, err := m.VerifyCopy(ctx, e.ID); err != nil {
 		state := notice.Waiting
 		if errors.Is(err, ErrCopyDiffers) {
 			state = notice.Blocked

@@ -66,7 +66,7 @@ func TestCopyIsVerifiedByQuorumOfVoters(t *testing.T) {
 		}
 		learner := member.ID(c.size)
 		for _, caller := range ids(1, learner) {
-			if err := cluster.newManager(caller, Options{}).VerifyCopy(t.Context(), learner); !errors.Is(err, c.want) {
+			if _, err := cluster.newManager(caller, Options{}).VerifyCopy(t.Context(), learner); !errors.Is(err, c.want) {
 				t.Errorf("%s: member %s got %v, want %v", name, caller, err, c.want)
 			}
 		}
@@ -100,8 +100,8 @@ func TestCopiesConfirmEachOtherOnlyIfNoIntactVoterCanBeOutvoted(t *testing.T) {
 			if cluster.find(caller).copied {
 				testkit.Must(t, u.MarkCopy(1))
 			}
-			if err := u.VerifyCopy(t.Context(), last); !errors.Is(err, c.want) {
-				t.Errorf("%s: member %s got %v, want %v", name, caller, err, c.want)
+			if confirmed, err := u.VerifyCopy(t.Context(), last); confirmed != c.confirmed || !errors.Is(err, c.want) {
+				t.Errorf("%s: member %s got %t and %v, want %t and %v", name, caller, confirmed, err, c.confirmed, c.want)
 			}
 			if caller == last && u.IsUnverifiedCopy() == c.confirmed {
 				t.Errorf("%s: it is an unverified copy: %t", name, u.IsUnverifiedCopy())
@@ -113,7 +113,8 @@ func TestCopiesConfirmEachOtherOnlyIfNoIntactVoterCanBeOutvoted(t *testing.T) {
 func TestFailedVerificationNamesMembersThatAreDown(t *testing.T) {
 	c := withLearner(t, 3)
 	c.find(2).asleep = true
-	testkit.Contains(t, fmt.Sprint(c.newManager(3, Options{}).VerifyCopy(t.Context(), 3)), "down or behind: n2")
+	_, err := c.newManager(3, Options{}).VerifyCopy(t.Context(), 3)
+	testkit.Contains(t, fmt.Sprint(err), "down or behind: n2")
 }
 
 func TestMemberStartsIfQuorumWithCopyAgreesButBlamesNoOther(t *testing.T) {
@@ -145,7 +146,7 @@ func TestCopyIsVerifiedWithoutWriteAfterCompaction(t *testing.T) {
 	c := withLearner(t, 3)
 	c.compact(c.find(1).View().Keys.Revision())
 	c.find(3).load() // A snapshot does not include the hashes of compactions.
-	testkit.Must(t, c.newManager(3, Options{}).VerifyCopy(t.Context(), 3))
+	testkit.Value(c.newManager(3, Options{}).VerifyCopy(t.Context(), 3))(t)
 }
 
 func TestLearnerPromotesItselfOnlyIfItsDataIsVerified(t *testing.T) {
@@ -181,7 +182,7 @@ func TestLargeCopyGetsMoreTimeAndIsRarelyRehashed(t *testing.T) {
 		u := asked.newManager(2, Options{}, func(p *Dependencies) { p.Others = asked })
 		var err error
 		for end := time.Now().Add(30 * time.Minute); time.Now().Before(end); time.Sleep(time.Second) {
-			err = u.VerifyCopy(t.Context(), 2)
+			_, err = u.VerifyCopy(t.Context(), 2)
 		}
 		// The attempts have 30, 60 and 120 seconds.
 		if !errors.Is(err, ErrCopyDiffers) || asked.n.Load() != 3 {
