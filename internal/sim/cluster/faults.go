@@ -31,6 +31,7 @@ func (f fault) performer() func() {
 		plan.HungDatabase:     during(f.impairDisk),
 		plan.FullDisk:         during(f.impairDisk),
 		plan.WipeDisk:         f.wipeDisk,
+		plan.WrongMTU:         f.wipeDisk,
 		plan.UnmountDisk:      f.unmountDisk,
 		plan.RollBack:         f.rollBack,
 		plan.Clone:            f.clone,
@@ -171,6 +172,9 @@ func (f fault) wipeDisk() {
 	f.begin()
 	f.concurrently(func(h *host) {
 		h.damaged = true
+		if f.Action == plan.WrongMTU { // Its new member stays connected, but never receives the data.
+			h.DropsLargePackets = true
+		}
 		powerOn := h.powerOff()
 		h.Boot() // Only a running host's files can be changed.
 		dir, _ := h.Open(dataDir)

@@ -204,7 +204,7 @@ func (h *host) isAvailable() bool { return h.canVote() && h.databaseImpairments 
 
 // canVote is like isAvailable, but ignores the disk of the database.
 func (h *host) canVote() bool {
-	return h.IsOn() && h.service.wanted && !h.damaged && !h.moved && h.impairments == 0
+	return h.IsOn() && h.service.wanted && !h.damaged && !h.moved && h.impairments == 0 && !h.DropsLargePackets
 }
 
 func (h *host) isInUse() bool { return h.role != clone && h.role != retired }

@@ -29,6 +29,11 @@ func (o *operator) repair() *history {
 	// With autopilot, a cluster also counts as whole while a learner is about to be promoted.
 	await(patience+o.transferTime(), func() bool { return isWhole() && !o.lacksVoter(o.historyToKeep()) })
 	o.assessDamage()
+	for _, h := range filter(o.hosts, func(h *host) bool { return h.DropsLargePackets }) {
+		o.logf(h, "gets the right MTU")
+		h.DropsLargePackets = false
+		o.changed()
+	}
 	o.checkSplit()
 	for _, h := range o.hosts {
 		if h.role == clone {

@@ -26,6 +26,8 @@ type Host struct {
 	DNSDown bool
 	// DropsNewConnections discards connection attempts to and from other hosts.
 	DropsNewConnections bool
+	// DropsLargePackets discards incoming segments that need a full packet, as a wrong MTU does.
+	DropsLargePackets bool
 	// Syncing is called when a process starts to sync a file, and Synced when the data is durable.
 	// Neither may block.
 	Syncing, Synced func(File)

@@ -152,13 +152,13 @@ func (s *socket) deliver(stalled time.Duration) {
 		return
 	}
 	to := s.route()
-	if to == nil {
-		s.retransmit(stalled)
-		return
-	}
-	s.sending = false
 	for len(s.unsent) > 0 && s.unsent[0].arrival <= s.kernel().Now() {
 		next := s.unsent[0]
+		if to == nil || to != s.owner.host && to.DropsLargePackets && len(next.data) > packetBytes {
+			s.retransmit(stalled)
+			return
+		}
+		stalled = 0
 		s.unsent[0] = segment{}
 		s.unsent = s.unsent[1:]
 		s.unsentBytes -= len(next.data)
@@ -168,6 +168,7 @@ func (s *socket) deliver(stalled time.Duration) {
 		}
 		s.peer.receive(next)
 	}
+	s.sending = false
 	s.scheduleDelivery()
 }
 

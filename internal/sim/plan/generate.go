@@ -366,7 +366,7 @@ func (g *generator) focusOnMechanisms(mechanisms []Event) {
 func (g *generator) causesOf(mechanism Event) []recipe {
 	switch mechanism {
 	case AutoRejoined:
-		return []recipe{recipeOf(WipeDisk)}
+		return []recipe{recipeOf(pick(g, WipeDisk, WipeDisk, WipeDisk, WrongMTU))}
 	case AutopilotActed:
 		return []recipe{on(pick(g, LoseHost, Isolate, PowerCut), Leader, Follower)}
 	case PriorityApplied: // The preferred member takes over again 30 seconds after its return.

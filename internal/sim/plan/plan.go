@@ -154,6 +154,7 @@ const (
 	HungDatabase     Action = "hung database disk" // while the disk of the WAL works
 	FullDisk         Action = "full disk"
 	WipeDisk         Action = "wiped disk"
+	WrongMTU         Action = "wiped disk and wrong MTU" // until the operator repairs the cluster
 	UnmountDisk      Action = "unmounted disk"
 	RollBack         Action = "rolled-back host"
 	Clone            Action = "cloned host"

@@ -31,6 +31,7 @@ func recipes() []recipe {
 		{HungDatabase, one, []Event{Stalled, Resigned}, func(s *Setup) bool { return s.WALDisk }},
 		{FullDisk, some, outage, nil},
 		{WipeDisk, one, replacement, nil},
+		{WrongMTU, one, replacement, func(s *Setup) bool { return s.AutoRejoin }},
 		{UnmountDisk, one, replacement, func(s *Setup) bool { return s.DataDisk }},
 		{RollBack, one, outage, nil},
 		{Clone, one, []Event{AddressFollowed}, hasCA},
