@@ -1,9 +1,11 @@
 package main
 
 import (
+	"encoding/json"
 	"fmt"
 	"io"
 	"net"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -18,6 +20,7 @@ import (
 	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
 	"kvd/internal/pki"
+	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/wal"
 	"kvd/internal/testkit"
@@ -201,6 +204,71 @@ func TestRecoveryYieldsToAMemberThatReturnsBeforeTheConfirmation(t *testing.T) {
 	if one.has("member/kvd/force-next")() {
 		t.Error("the command has requested the recovery")
 	}
+}
+
+// newStaticPair returns the stopped hosts of a two-member cluster with static configuration. They have the
+// same peer port, at different addresses.
+func newStaticPair(t *testing.T) (one, two *testHost) {
+	t.Helper()
+	one, two = newTestHost(t, "one"), newTestHost(t, "two")
+	two.address, two.peerPort = "127.0.0.2", one.peerPort
+	var members []*process
+	for _, h := range []*testHost{one, two} {
+		h.addConfig(t, fmt.Sprintf("name = %q\nlisten-client-urls = %q\nadvertise-client-urls = %[2]q\n"+
+			"listen-peer-urls = %q\ninitial-advertise-peer-urls = %[3]q\ninitial-cluster = \"one=%s,two=%s\"\n",
+			h.name, "http://127.0.0.1:"+h.userPort, "http://"+h.peerAddress(), "http://"+one.peerAddress(), "http://"+two.peerAddress()))
+		members = append(members, h.start(t))
+	}
+	for _, p := range members {
+		p.awaitLine(t, "ready to serve client requests")
+	}
+	for _, p := range members {
+		p.stop(t)
+	}
+	return one, two
+}
+
+func (h *testHost) peerAddress() string { return net.JoinHostPort(h.address, h.peerPort) }
+
+func (h *testHost) recoverOffline(t *testing.T, args ...string) *exec.Cmd {
+	t.Helper()
+	return command(t, nil, append([]string{"cluster", "recover", "--yes", "--no-start", "--config-file=" + h.file}, args...)...)
+}
+
+func TestRecoveryFindsAMemberThatHasSwappedAddressesWithThisHost(t *testing.T) {
+	t.Parallel()
+	one, two := newStaticPair(t)
+	taken := "http://" + one.peerAddress()
+	moved := launch(t, command(t, nil, "--config-file="+two.file, "--listen-peer-urls="+taken, "--initial-advertise-peer-urls="+taken))
+	moved.awaitLine(t, "is starting a new election")
+	wantExit(t, one.recoverOffline(t, "--address="+two.address), 78, "this member and the running members are a quorum")
+}
+
+func TestRecoveryIgnoresTheLogOfARemovedMember(t *testing.T) {
+	t.Parallel()
+	one, two := newStaticPair(t)
+	wantExit(t, one.recoverOffline(t), 0)
+	running := one.start(t)
+	running.awaitLine(t, "ready to serve client requests")
+	testkit.Value(one.client(t).MemberAdd(boundedContext(t), []string{"http://" + testkit.FreeAddress(t)}))(t) // It never starts.
+
+	// The real member would exit if it reached this survivor, but would not know of one that has joined later.
+	id := member.ID(testkit.Value(wal.IdentityOf(filepath.Join(two.data(), "member", "wal")))(t).Member)
+	removed := &http.Server{ReadHeaderTimeout: testkit.Timeout, Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		w.Header().Set("X-Etcd-Cluster-ID", two.clusterID(t))
+		if r.URL.Path == "/members" {
+			json.NewEncoder(w).Encode([]member.Member{{ID: id}, {ID: id + 1}})
+		} else {
+			json.NewEncoder(w).Encode(peer.MemberStatus{Member: id, Log: peer.LogEnd{Term: 99, Index: 99}})
+		}
+	})}
+	listener := testkit.Value(new(net.ListenConfig).Listen(t.Context(), "tcp", two.peerAddress()))(t)
+	go removed.Serve(listener)
+	defer removed.Close()
+
+	wantExit(t, one.recoverOffline(t), 1, "its log ends at entry 99", "with --no-start, stop it first")
+	running.stop(t)
+	wantExit(t, one.recoverOffline(t), 0, "its log ends at entry 99")
 }
 
 func TestRestoreDoesNotFormSecondCluster(t *testing.T) {

@@ -49,6 +49,7 @@ func watchForceOption(ctx context.Context, c *config.Config, log *slog.Logger) {
 func memberStatusHandler(r *replica.Replica, log *wal.Log, c *config.Config) func() peer.MemberStatus {
 	return func() peer.MemberStatus {
 		s := peer.MemberStatus{HasLeader: r.Status().Leader != 0, Backup: c.Backup.Targets, EncryptsBackup: c.Backup.KeyFile != ""}
+		s.Removed = r.View().Members.RemovedIDs()
 		// These calls fail only if a leader truncates the log between them. The position is then
 		// irrelevant, because the cluster has quorum.
 		s.Log.Index, _ = log.LastIndex()

@@ -24,7 +24,7 @@ type localState struct {
 	id      member.ID // 0 if there is no data, or its WAL is unreadable
 	cluster member.ClusterID
 	members []member.Member
-	removed []member.ID // unknown while the member runs; they then exit
+	removed []member.ID
 	log     peer.LogEnd
 	running bool
 	damage  error // why the data is unusable; nil if it is intact or absent
@@ -50,6 +50,9 @@ func (s setup) readLocalState(ctx context.Context) (l localState, err error) {
 		l.members, err = s.runningMembers(ctx)
 		if err != nil {
 			l.damage = fmt.Errorf("it is running but does not return its member list (%w); stop it and run this command again", err)
+		}
+		if status := s.probeSelf(ctx).PeerStatus; status != nil {
+			l.removed = status.Removed
 		}
 	case err != nil:
 		return l, err
@@ -117,12 +120,13 @@ func logEnd(paths bootstrap.Paths) (end peer.LogEnd, err error) {
 func (s setup) surveyOthers(ctx context.Context, l localState, more []member.Member) survey.Members {
 	client := s.newPeerClient()
 	defer client.Close()
-	self, _ := l.report().Member(l.id)
-	isCurrent := func(url string) bool { return mayReachHost(url) || isLoopback([]string{url}) }
-	return survey.Hosts(ctx, client, survey.Observer{
-		Cluster: l.cluster, ID: l.id, Members: l.members,
-		URLs: s.ownPeerURLs(), FormerURLs: slices.DeleteFunc(slices.Clone(self.PeerURLs), isCurrent),
-	}, more)
+	o := survey.Observer{Cluster: l.cluster, ID: l.id, Members: l.members, URLs: s.ownPeerURLs()}
+	if s.config.moved() {
+		if planned, err := s.config.preview(); err == nil { // Writing the configuration reports the error.
+			o.URLs = config.URLStrings(planned.Advertise.Peer)
+		}
+	}
+	return survey.Hosts(ctx, client, o, more)
 }
 
 // survivors returns the surveyed members that may have data to keep. The log of a removed member can look

@@ -6,7 +6,6 @@ import (
 	"io"
 	"net/http"
 	"net/http/httptest"
-	"os"
 	"slices"
 	"testing"
 	"time"
@@ -49,7 +48,7 @@ func TestRevisionOfEtcdMemberIsReadFromHashResponse(t *testing.T) {
 	}
 }
 
-func TestBestSurvivorHasTheNewestLogAndWasNotRemoved(t *testing.T) {
+func TestRecoveryNamesTheSurvivorWithTheNewestLog(t *testing.T) {
 	all := numberedMembers(5)
 	other := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("X-Etcd-Cluster-ID", "7")
@@ -64,12 +63,9 @@ func TestBestSurvivorHasTheNewestLogAndWasNotRemoved(t *testing.T) {
 		all[i].PeerURLs = []string{"http://" + testkit.FreeAddress(t)}
 	}
 	all[1].PeerURLs = []string{other.URL}
-	c := testkit.Value(config.Load([]string{"--config-file=/dev/null", "--name=n1", "--initial-advertise-peer-urls=" + all[0].PeerURLs[0],
-		"--initial-cluster=n1=" + all[0].PeerURLs[0] + ",n2=" + other.URL}, nil, os.ReadFile))(t)
-	r := &recovery{setup: partialSetup(c), local: localState{id: 1, cluster: 7, members: all, log: peer.LogEnd{Term: 4, Index: 90}}}
+	r := &recovery{setup: partialSetup(&config.Config{})}
+	r.local = localState{id: 1, cluster: 7, members: all, log: peer.LogEnd{Term: 4, Index: 90}}
 	testkit.Contains(t, fmt.Sprint(r.checkSurvivor(t.Context())), "the best survivor is", other.URL)
-
-	r.local.members = []member.Member{all[0], all[2]}
-	r.local.removed = []member.ID{2}
+	r.local.log.Term = 6
 	testkit.Must(t, r.checkSurvivor(t.Context()))
 }

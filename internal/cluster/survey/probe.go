@@ -32,46 +32,45 @@ type Observer struct {
 	// URLs are the peer URLs that lead to its host now. They are not probed, because a connection to a
 	// socket unit would start the member.
 	URLs []string
-	// FormerURLs are the peer URLs of its member that no longer lead to its host. Another member may have
-	// taken them over.
-	FormerURLs []string
+}
+
+// others returns the observer's other members. If the address of one of them now leads to the observer's
+// host, the two hosts have probably swapped, so that member gets the observer's listed URLs.
+func (o Observer) others() []member.Member {
+	self, isListed := member.Report{Members: o.Members}.Member(o.ID)
+	all := MembersOf(o.Members).Without(o.ID).Membership()
+	for i, m := range all {
+		if isListed && member.ShareURL(m.PeerURLs, o.URLs) {
+			all[i].PeerURLs = self.PeerURLs
+		}
+	}
+	return all
 }
 
 // Hosts probes the observer's other members, the given ones, and then the further members that the
 // responses from the observer's cluster list. The lists may be outdated, so each result describes the
 // member that has responded, which may be another one or belong to another cluster.
 func Hosts(ctx context.Context, client *peer.Client, o Observer, more []member.Member) Members {
-	isOwn := func(m Member) bool { return o.ID != 0 && m.ID == o.ID }
 	probed := slices.Clone(o.URLs)
 	probeNew := func(candidates []member.Member) Members {
 		var unprobed []member.Member
-		for _, m := range MembersOf(candidates) {
-			if isOwn(m) {
-				m.PeerURLs = o.FormerURLs
-			}
-			if !member.ShareURL(m.PeerURLs, probed) {
-				unprobed = append(unprobed, m.Member)
+		for _, m := range candidates {
+			isOwn := o.ID != 0 && m.ID == o.ID
+			if !isOwn && !member.ShareURL(m.PeerURLs, probed) {
+				unprobed = append(unprobed, m)
 				probed = append(probed, m.PeerURLs...)
 			}
 		}
 		return Probe(ctx, client, unprobed)
 	}
-	all := probeNew(slices.Concat(o.Members, more))
+	all := probeNew(append(o.others(), more...))
 	var listed []member.Member
 	for _, m := range all.RunningIn(o.Cluster) {
 		listed = append(listed, m.Report.Members...)
 	}
 	all = append(all, probeNew(listed)...)
-	for _, m := range o.Members {
-		if o.ID != 0 && member.ShareURL(m.PeerURLs, o.URLs) { // It has lost its address to the observer's host.
-			all = append(all, Member{Member: m, Presence: Down, Err: ErrDown})
-		}
-	}
 	running := all.RunningIn(o.Cluster)
 	return all.Where(func(m Member) bool {
-		if isOwn(m) {
-			return m.IsUnknown() // A member that cannot be asked runs at a former URL.
-		}
 		_, hasMoved := running.Find(m.ID)
 		return !m.IsDown() || !hasMoved
 	})

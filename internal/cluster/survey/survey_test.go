@@ -143,10 +143,22 @@ func TestHostsFindsAMemberThatHasSwappedAddressesWithTheObserver(t *testing.T) {
 	defer client.Close()
 	for want, formerURLs := range map[Presence][]string{Up: former, Down: closed} {
 		outdated := []member.Member{{ID: 1, PeerURLs: formerURLs}, {ID: 2, PeerURLs: own}}
-		all := Hosts(t.Context(), client, Observer{Cluster: 7, ID: 1, Members: outdated, URLs: own, FormerURLs: formerURLs}, nil)
+		all := Hosts(t.Context(), client, Observer{Cluster: 7, ID: 1, Members: outdated, URLs: own}, nil)
 		if len(all) != 1 || all[0].ID != 2 || all[0].Presence != want {
 			t.Errorf("got %+v, want member 2 with the presence %d", all, want)
 		}
+	}
+}
+
+// The listed address may be a gateway's, or belong to another cluster by now.
+func TestHostsDoesNotAskAtTheObserversListedAddressWithoutASwap(t *testing.T) {
+	closed := func() []string { return []string{"http://" + testkit.FreeAddress(t)} }
+	var listed []member.Member
+	listed = []member.Member{{ID: 1, PeerURLs: serve(t, 3, &listed)}, {ID: 2, PeerURLs: closed()}}
+	client := peer.NewClient(peer.ClientOptions{})
+	defer client.Close()
+	if all := Hosts(t.Context(), client, Observer{Cluster: 7, ID: 1, Members: listed, URLs: closed()}, nil); len(all) != 1 || !all[0].IsDown() {
+		t.Errorf("got %+v, want only member 2, which is down", all)
 	}
 }
 

@@ -113,10 +113,11 @@ func (e LogEnd) String() string { return fmt.Sprintf("entry %d of term %d", e.In
 // MemberStatus is what the recovery commands and the backup need to know about a running member, in addition to its
 // member list. A member returns it even if it has no quorum.
 type MemberStatus struct {
-	Member    member.ID `json:"member,omitempty"` // 0 for kvd up to 1.11
-	HasLeader bool      `json:"has-leader"`
-	Log       LogEnd    `json:"log"`
-	Backup    []string  `json:"backup,omitempty"` // the member's backup targets
+	Member    member.ID   `json:"member,omitempty"` // 0 for kvd up to 1.11
+	HasLeader bool        `json:"has-leader"`
+	Log       LogEnd      `json:"log"`
+	Removed   []member.ID `json:"removed,omitempty"` // the members that its cluster has removed; kvd up to 1.11 omits them
+	Backup    []string    `json:"backup,omitempty"`  // the member's backup targets
 	// EncryptsBackup is true if the member has the option backup-key-file.
 	EncryptsBackup bool `json:"encrypts-backup,omitempty"`
 }
