@@ -36,7 +36,7 @@ func warnIfRecordSharesMount(c *config.Config, log *slog.Logger) {
 	dir := recordDir(c)
 	if mountPoint := record.SharedMount(dir, c); mountPoint != "" && dir != systemd.RecordDirectory(os.Getenv) {
 		log.Warn("auto-rejoin-dir is on the same mount as the data, so auto-rejoin would take a missing mount for a wiped disk; "+
-			"set it to a directory on another disk", "auto-rejoin-dir", dir, "mount-point", mountPoint)
+			"set it to a directory on the system disk", "auto-rejoin-dir", dir, "mount-point", mountPoint)
 	}
 }
 

@@ -178,8 +178,12 @@ const sharedMountWarning = "auto-rejoin-dir is on the same mount as the data"
 func TestAutoRejoinWarnsIfItsRecordIsOnTheDataDisk(t *testing.T) {
 	t.Parallel()
 	disk, _ := smallDisk(t, "400m")
-	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{DataDir: filepath.Join(disk, "kvd"), Args: []string{"--auto-rejoin"}})
-	testkit.Contains(t, m.Log(), sharedMountWarning, disk)
+	for _, o := range []oracle.Options{
+		{DataDir: filepath.Join(disk, "kvd"), Args: []string{"--auto-rejoin"}},
+		{Args: []string{"--auto-rejoin", "--wal-dir=" + filepath.Join(disk, "wal"), "--auto-rejoin-dir=" + filepath.Join(disk, "record")}},
+	} {
+		testkit.Contains(t, oracle.Start(t, oracle.Kvd(t), o).Log(), sharedMountWarning, disk)
+	}
 }
 
 // awaitFile waits until a file exists and contains the given texts.

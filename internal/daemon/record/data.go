@@ -1,6 +1,7 @@
 package record
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -38,11 +39,14 @@ func locationOf(path string) location {
 	return location{filepath.Join(parent.Path, filepath.Base(path)), parent.Mount}
 }
 
-// SharedMount returns the mount point that holds both the record in dir and the data directory. The record
-// cannot reveal that this mount is missing. The result is "" if there is none but the root file system.
+// SharedMount returns the mount point that holds both the record in dir and the database or the WAL. The
+// record cannot reveal that this mount is missing. The result is "" if there is none but the root file system.
 func SharedMount(dir string, c *config.Config) string {
-	if mount := locationOf(dir).Mount; mount != "/" && mount == locationOf(c.Member.DataDir).Mount {
-		return mount
+	mount := locationOf(dir).Mount
+	for _, data := range []string{c.Member.DataDir, cmp.Or(c.Member.WALDir, c.Member.DataDir)} {
+		if mount != "/" && mount == locationOf(data).Mount {
+			return mount
+		}
 	}
 	return ""
 }
