@@ -189,8 +189,8 @@ func (e *RemovedError) Error() string {
 		"run \"kvd member rejoin\" (with the built-in CA, \"kvd cluster join TOKEN\")", e.Member, e.DataDir)
 	if e.DeadAfter > 0 {
 		text += fmt.Sprintf(
-			"; if this member was down for %s, autopilot has replaced it with a spare, and this host can become the next spare",
-			e.DeadAfter)
+			"; if this member was down or rejoining for %s, autopilot has replaced it with a spare, "+
+				"and this host can become the next spare", e.DeadAfter)
 	}
 	if e.Reporters != "" {
 		text += fmt.Sprintf("; the removal was reported by %s, and this member's data is unchanged: "+

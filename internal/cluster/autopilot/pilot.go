@@ -207,16 +207,20 @@ func (p *Pilot) replace(ctx context.Context, o *observation, d decision) {
 	for _, s := range d.Steps {
 		if s.Kind == replace.Remove && !s.Member.Learner && !p.isConfirmed {
 			p.report(ctx, notice.Autopilot, holdf(notice.Blocked, "%s is down, but may have the only intact data, because too many of "+
-				"the other voters have unverified copies; start it, or replace it manually", s.Member.Name), nil)
+				"the other voters have unverified copies; start it and read its journal, or replace it manually if its disk is lost",
+				s.Member.Name), nil)
 			return
 		}
 	}
 	err := replace.Execute(ctx, replace.Fenced(p.Replica, o.Cluster), d.Steps, func(s replace.Step) {
 		if s.Kind == replace.Remove {
 			dead, _ := o.Members.Find(s.Member.ID)
+			fault := "was down for"
+			if dead.Learner {
+				fault = "has not rejoined within"
+			}
 			p.Notices.Post(notice.Autopilot, notice.Acted,
-				fmt.Sprintf("removed %s, which was down for %s, to replace it with the spare %s",
-					dead.Label(), p.timers.DeadAfter, spare.Name))
+				fmt.Sprintf("removed %s, which %s %s, to replace it with the spare %s", dead.Label(), fault, p.timers.DeadAfter, spare.Name))
 		}
 	})
 	p.report(ctx, notice.Autopilot, d, err)
