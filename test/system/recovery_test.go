@@ -172,9 +172,7 @@ ETCD_QUOTA_BACKEND_BYTES=8388608
 func lossesBesideEtcd(s *site) {
 	one, two, three := s.hosts[0], s.hosts[1], s.hosts[2]
 	s.hosts.step("a member of etcd loses its data", func() {
-		three.write("/etc/systemd/system/etcd.service", etcdUnit)
-		three.write("/etc/default/etcd", etcdSettings)
-		three.run("systemctl stop kvd; mkdir -m 0700 /var/lib/etcd; mv /var/lib/kvd/member /var/lib/etcd/; systemctl start etcd")
+		three.switchToEtcd()
 		s.checkServing()
 		s.follow("Rejoin a host/On an etcd member")
 		s.checkServing()
@@ -194,9 +192,23 @@ func lossesBesideEtcd(s *site) {
 		s.follow("Database quota exceeded")
 		s.follow("Database quota exceeded/With etcd members")
 		s.checkServing()
-		three.run("systemctl stop etcd; mv /var/lib/etcd/member /var/lib/kvd/; chown -R kvd: /var/lib/kvd; systemctl start kvd")
+		three.switchToKvd()
 		s.checkServing()
 	})
+}
+
+// switchToEtcd lets etcd run the member of host3.
+func (h *host) switchToEtcd() {
+	h.t.Helper()
+	h.write("/etc/systemd/system/etcd.service", etcdUnit)
+	h.write("/etc/default/etcd", etcdSettings)
+	h.run("systemctl stop kvd; mkdir -m 0700 /var/lib/etcd; mv /var/lib/kvd/member /var/lib/etcd/; systemctl start etcd")
+}
+
+// switchToKvd undoes switchToEtcd.
+func (h *host) switchToKvd() {
+	h.t.Helper()
+	h.run("systemctl stop etcd; mv /var/lib/etcd/member /var/lib/kvd/; chown -R kvd: /var/lib/kvd; systemctl start kvd")
 }
 
 // site is the three hosts of docs/guides/disaster-recovery.md, which share a directory for backups.
@@ -208,26 +220,32 @@ type site struct {
 	sockets bool // the socket units are enabled
 	writes  int  // keys below app/ that were acknowledged
 
+	shared    string // the directory that the hosts see as /mnt/backup
 	token     string // the latest join token
 	backupDir string // the cluster's backup directory, which a restore changes
 }
 
 func newSite(t *testing.T, book *runbook, kind clusterKind, sockets bool) *site {
 	s := &site{book: book, kind: kind, net: oracle.NewNetwork(t), sockets: sockets, backupDir: "/mnt/backup/kvd"}
-	p, shared := fixtures(t), t.TempDir()
-	testkit.Must(t, os.Chmod(shared, 0o755))
+	s.shared = t.TempDir()
+	testkit.Must(t, os.Chmod(s.shared, 0o755))
 	for i := range 3 {
-		name := fmt.Sprint("host", i+1)
-		h := newHostIn(t, name, s.net.Join(name, "host0", fmt.Sprint("10.0.0.", i+1)).Name, "--bind="+shared+":/mnt/backup", "--bind-ro="+oracle.Etcd(t).Path+":/opt/etcd")
-		h.write("/etc/systemd/system/kvd.service.d/backup.conf", "[Service]\nReadWritePaths=-/mnt/backup/kvd\n")
-		h.run("dpkg -i " + p.deb + ` && install -d -o kvd -g kvd /mnt/backup/kvd && cp /etc/kvd/kvd.toml default.toml &&
-			printf 'backup = ["file:///mnt/backup/kvd"]\nquota-backend-bytes = "8MiB"\n' >>/etc/kvd/kvd.toml && cp /etc/kvd/kvd.toml own.toml`)
-		if sockets {
-			h.run(enableBoth)
-		}
-		s.hosts = append(s.hosts, h)
+		s.hosts = append(s.hosts, s.newHost(t, i+1))
 	}
 	return s
+}
+
+// newHost boots the host with this number, and installs the package and the site's settings.
+func (s *site) newHost(t *testing.T, number int) *host {
+	name := fmt.Sprint("host", number)
+	h := newHostIn(t, name, s.net.Join(name, "host0", fmt.Sprint("10.0.0.", number)).Name, "--bind="+s.shared+":/mnt/backup", "--bind-ro="+oracle.Etcd(t).Path+":/opt/etcd")
+	h.write("/etc/systemd/system/kvd.service.d/backup.conf", "[Service]\nReadWritePaths=-/mnt/backup/kvd\n")
+	h.run("dpkg -i " + fixtures(t).deb + ` && install -d -o kvd -g kvd /mnt/backup/kvd && cp /etc/kvd/kvd.toml default.toml &&
+		printf 'backup = ["file:///mnt/backup/kvd"]\nquota-backend-bytes = "8MiB"\n' >>/etc/kvd/kvd.toml && cp /etc/kvd/kvd.toml own.toml`)
+	if s.sockets {
+		h.run(enableBoth)
+	}
+	return h
 }
 
 // checkServing checks for one healthy cluster of three members that accepts a write and has all earlier
