@@ -1,0 +1,102 @@
+package system
+
+import "slices"
+
+// signers returns the hosts that have the CA keys, once there are several.
+func (s *site) signers() hostGroup {
+	s.hosts[0].waitFor("kvctl status | grep '^can sign'", ", ")
+	return slices.DeleteFunc(slices.Clone(s.hosts), func(h *host) bool {
+		_, status := h.try("test -e /var/lib/kvd/authority/keys")
+		return status != 0
+	})
+}
+
+// expireCertificates keeps all hosts stopped until their certificates have expired. A container cannot have a clock
+// of its own, so the certificates get the shortest lifetime.
+func (s *site) expireCertificates() {
+	const expiresWithin = "openssl x509 -noout -in /var/lib/kvd/tls/peer.crt -checkend "
+	signer := s.signers()[0]
+	signer.run("kvctl cluster authority --certificate-life=30s")
+	for _, h := range s.hosts {
+		h.waitFor(expiresWithin+"60", "will expire")
+	}
+	s.hosts.run("systemctl stop kvd")
+	for _, h := range s.hosts {
+		h.waitFor(expiresWithin+"0", "will expire")
+	}
+	s.hosts.run("systemctl start --no-block kvd")
+	s.checkServing()
+	signer.run("kvctl cluster authority --certificate-life=2160h")
+	for _, h := range s.hosts {
+		h.waitFor(expiresWithin+"3600", "will not expire")
+	}
+}
+
+// loseSignersCertificates deletes the tls directory of every signer. The third host keeps running.
+func (s *site) loseSignersCertificates() {
+	signers := s.signers()
+	signers.run("systemctl stop kvd; rm -r /var/lib/kvd/tls")
+	signers.run("systemctl start --no-block kvd")
+	for _, h := range signers {
+		h.runOnTerminal("kvd cluster create")
+	}
+}
+
+// expireFixtures gives a member additional ports with self-signed certificates, and replaces those with expired ones.
+func (s *site) expireFixtures() {
+	one := s.hosts[0]
+	one.run(`cp /etc/kvd/kvd.toml plain.toml && printf 'auto-tls = true\npeer-auto-tls = true\n' >>/etc/kvd/kvd.toml &&
+		sed -i -E 's#^(listen-.*:)23(..)"#\123\2,https://10.0.0.1:24\2"#' /etc/kvd/kvd.toml && systemctl restart kvd`)
+	one.run(`systemctl stop kvd; for d in /var/lib/kvd/fixtures/*; do
+		openssl x509 -in $d/cert.pem -key $d/key.pem -days -1 -out expired.pem && cat expired.pem >$d/cert.pem || exit; done; systemctl start kvd`)
+	requests := []string{
+		"curl -sS --cacert /var/lib/kvd/fixtures/client/cert.pem https://10.0.0.1:2479/version",
+		"curl -sS --cacert /var/lib/kvd/fixtures/peer/cert.pem https://10.0.0.1:2480/version",
+	}
+	for _, request := range requests {
+		one.expect("! "+request, "certificate has expired")
+	}
+	one.run("systemctl stop kvd && rm -r /var/lib/kvd/fixtures/ && systemctl start kvd")
+	for _, request := range requests {
+		one.expect(request, "etcdserver")
+	}
+	one.run("cp plain.toml /etc/kvd/kvd.toml && systemctl restart kvd")
+}
+
+func (s *site) loseAuthority() {
+	s.hosts.run("systemctl stop kvd; rm -rf /var/lib/kvd/authority")
+	s.hosts.run("systemctl start --no-block kvd")
+	s.hosts[0].waitFor("kvctl doctor", "no member has the CA keys")
+}
+
+// restoreAuthority puts a copy of the CA keys on a host. The copy belongs to root.
+func (s *site) restoreAuthority() {
+	three := s.hosts[2]
+	s.signers()[0].run("cp -r /var/lib/kvd/authority /mnt/backup/")
+	s.loseAuthority()
+	three.run("cp -r /mnt/backup/authority /var/lib/kvd/ && chown -R kvd: /var/lib/kvd/authority && systemctl restart kvd")
+	three.waitFor("kvctl client-certificate restored --role=root --dir=restored", "restored.crt")
+	three.expect(readAs("restored", "restored"), "kept")
+}
+
+// replaceAuthority creates a new CA, and follows the last paragraph of "Lost CA keys".
+func (s *site) replaceAuthority() {
+	one := s.hosts[0]
+	s.signers()[0].run("kvctl client-certificate old --role=root --dir=/mnt/backup/old")
+	one.run("cp -r /mnt/backup/old .")
+	s.loseAuthority()
+	s.follow("Lost CA keys")
+	one.run("kvctl client-certificate new --role=root --dir=new")
+	one.waitFor(readAs("old", "new"), "kept")
+	one.runOnTerminal("kvctl cluster rotate --now")
+	one.waitFor(readAs("new", "new"), "kept")
+	one.waitFor(readAs("old", "new")+" || echo rejected", "rejected")
+	one.waitFor(readAs("new", "old"), "certificate signed by unknown authority")
+}
+
+// readAs returns a command that reads a key with the certificate of one user and the ca.crt of another. Each user's
+// files are in a directory with the user's name.
+func readAs(user, trusting string) string {
+	files := user + "/" + user
+	return "kvctl get app/1 --endpoints=https://10.0.0.2:2379 --cacert=" + trusting + "/ca.crt --cert=" + files + ".crt --key=" + files + ".key"
+}
