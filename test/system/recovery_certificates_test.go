@@ -42,6 +42,18 @@ func (s *site) loseSignersCertificates() {
 	}
 }
 
+// loseAllCertificates is like loseSignersCertificates, but no member keeps running.
+func (s *site) loseAllCertificates() {
+	signers := s.signers()
+	s.hosts.run("systemctl stop kvd; rm -r /var/lib/kvd/tls")
+	signers.runConcurrently("kvd cluster create --yes")
+	for _, h := range s.hosts {
+		if !slices.Contains(signers, h) {
+			s.rejoin(h, signers[0])
+		}
+	}
+}
+
 // expireFixtures gives a member additional ports with self-signed certificates, and replaces those with expired ones.
 func (s *site) expireFixtures() {
 	one := s.hosts[0]

@@ -5,7 +5,7 @@ import "fmt"
 const (
 	databaseFile = "/var/lib/kvd/member/snap/db"
 	damageWAL    = "truncate -s 100 /var/lib/kvd/member/wal/*.wal"
-	// restoreDatabase keeps a copy of the member's files, and runs the guide's command with the service's directory as NEW.
+	// restoreDatabase is the first half of the guide's row "A db file".
 	restoreDatabase = "mkdir copy && mv /var/lib/kvd/member copy/ && cd copy && " +
 		"kvd snapshot restore member/snap/db --skip-hash-check --data-dir=/var/lib/kvd"
 )
@@ -33,11 +33,7 @@ func (s *site) restoreDatabaseFile() {
 	one.run("rm -r " + s.backupDir + "/*")
 	one.expect("! kvd check --data-dir=/var/lib/kvd", "NOT SOUND")
 	one.run(restoreDatabase)
-	one.run("systemctl start --no-block kvd")
-	one.waitFor("kvctl get app/1 --command-timeout=2s", "kept")
-	for _, h := range s.hosts[1:] {
-		s.rejoin(h, one)
-	}
+	s.runLines(s.commands("Quorum loss"))
 	one.expectNot("kvctl member list", "localhost")
 }
 
@@ -177,4 +173,17 @@ func (s *site) divergedMembers() {
 		restore[0] += " --revision " + revision // Both sides have later writes.
 		s.runLines(restore)
 	})
+}
+
+// skipStartedHost restores two hosts while the third already runs without data, and follows "Diverged member".
+func (s *site) skipStartedHost() {
+	three := s.hosts[2]
+	s.waitBackup()
+	s.runLines(lines(releasedRestore), s.hosts...)
+	three.run("systemctl start --no-block kvd")
+	three.waitFor("ls /var/lib/kvd/member", "wal")
+	s.runLines(lines(releasedRestoreOfEach), s.hosts[:2]...)
+	three.waitFor("journalctl -u kvd", "the cluster was restored from a snapshot, but this member was not")
+	three.run("systemctl stop kvd && mv /var/lib/kvd/member skipped")
+	s.runLines(lines(releasedRestoreOfEach), three)
 }

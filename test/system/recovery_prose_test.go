@@ -54,7 +54,8 @@ func TestASingleMemberRecoversAsDocumented(t *testing.T) {
 	})
 	repair("only the db file is intact", func() {
 		h.run("systemctl stop kvd && " + damageWAL)
-		h.run(restoreDatabase + " && systemctl start kvd")
+		h.run(restoreDatabase)
+		h.runOnTerminal("kvd cluster recover")
 	})
 	repair("a restore has left the old WAL in wal-dir", func() {
 		h.run(`systemctl stop kvd && mv /var/lib/kvd/member/wal /var/lib/kvd/ &&
@@ -81,6 +82,8 @@ func proseWithBuiltInCA(s *site) {
 	s.repair("a host is replaced under another name", s.replaceUnderAnotherName)
 	s.repair("voters and the spare return to their roles", s.spareStaysSpare)
 	s.repair("keys are copied from the other side of a split", s.mirrorSplit) // Afterward, a restore may ask which generation to use.
+	s.repair("only a db file is intact", s.restoreDatabaseFile)
+	s.repair("all hosts have lost their certificates", s.loseAllCertificates)
 }
 
 func proseWithStaticConfig(s *site) {
@@ -91,6 +94,7 @@ func proseWithStaticConfig(s *site) {
 	s.repair("self-signed certificates have expired", s.expireFixtures)
 	s.repair("keys are copied from the other side of a split", s.mirrorSplit)
 	s.repair("only a db file is intact", s.restoreDatabaseFile)
+	s.repair("a restore has skipped a host that started first", s.skipStartedHost)
 	s.repair("a host is replaced under another name", s.replaceUnderAnotherName)
 }
 
