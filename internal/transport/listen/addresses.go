@@ -40,7 +40,7 @@ func HostAddresses() ([]string, error) {
 func CheckHostHas(address string) error {
 	probe, err := net.ListenPacket("udp", net.JoinHostPort(address, "0"))
 	if err == nil {
-		probe.Close()
+		probe.Close() //nolint:errcheck // nothing was sent
 	}
 	if errors.Is(err, unix.EADDRNOTAVAIL) {
 		return err
