@@ -219,8 +219,8 @@ func (p *Pilot) replace(ctx context.Context, o *observation, d decision) {
 			if dead.Learner {
 				fault = "has not rejoined within"
 			}
-			p.Notices.Post(notice.Autopilot, notice.Acted,
-				fmt.Sprintf("removed %s, which %s %s, to replace it with the spare %s", dead.Label(), fault, p.timers.DeadAfter, spare.Name))
+			p.Notices.Post(notice.Autopilot, notice.Acted, fmt.Sprintf("removed %s, which %s %s, to replace it with the spare %s",
+				dead.Label(), fault, p.timers.DeadAfter, spare.Name))
 		}
 	})
 	p.report(ctx, notice.Autopilot, d, err)
