@@ -230,18 +230,22 @@ func newStaticPair(t *testing.T) (one, two *testHost) {
 
 func (h *testHost) peerAddress() string { return net.JoinHostPort(h.address, h.peerPort) }
 
-func (h *testHost) recoverOffline(t *testing.T, args ...string) *exec.Cmd {
+func (h *testHost) recoverOffline(t *testing.T) *exec.Cmd {
 	t.Helper()
-	return command(t, nil, append([]string{"cluster", "recover", "--yes", "--no-start", "--config-file=" + h.file}, args...)...)
+	return command(t, nil, "cluster", "recover", "--yes", "--no-start", "--config-file="+h.file)
 }
 
 func TestRecoveryFindsAMemberThatHasSwappedAddressesWithThisHost(t *testing.T) {
 	t.Parallel()
 	one, two := newStaticPair(t)
-	taken := "http://" + one.peerAddress()
-	moved := launch(t, command(t, nil, "--config-file="+two.file, "--listen-peer-urls="+taken, "--initial-advertise-peer-urls="+taken))
-	moved.awaitLine(t, "is starting a new election")
-	wantExit(t, one.recoverOffline(t, "--address="+two.address), 78, "this member and the running members are a quorum")
+	for _, move := range [][2]*testHost{{one, two}, {two, one}} {
+		h, to := move[0], move[1]
+		text := strings.ReplaceAll(testkit.Read(t, h.file), `"http://`+h.peerAddress(), `"http://`+to.peerAddress())
+		text = regexp.MustCompile(`initial-cluster = .*\n`).ReplaceAllString(text, "")
+		testkit.Must(t, os.WriteFile(h.file, []byte(text), 0o600))
+	}
+	two.start(t).awaitLine(t, "is starting a new election")
+	wantExit(t, one.recoverOffline(t), 78, "this member and the running members are a quorum")
 }
 
 func TestRecoveryIgnoresTheLogOfARemovedMember(t *testing.T) {

@@ -126,6 +126,11 @@ func (r *recovery) checkSurvivor(ctx context.Context) error {
 	if !l.isIntactMemberOf(l.report()) {
 		return r.errNoData()
 	}
+	hasRemovedThisMember := func(m survey.Member) bool { return m.PeerStatus != nil && slices.Contains(m.PeerStatus.Removed, l.id) }
+	if later := r.survivors().RunningIn(l.cluster).Where(hasRemovedThisMember); len(later) > 0 {
+		return fmt.Errorf(`nothing was changed: the cluster of %s has continued without this member; `+
+			`run "kvd cluster recover" on that host, or stop kvd there to give up its writes`, later[0])
+	}
 	if r.others.AreQuorumOf(l.report(), l.id) {
 		return fmt.Errorf(`nothing was changed: this member and the running members are a quorum; `+
 			`start this member if it is down (systemctl start %s), and run "kvctl doctor"; `+

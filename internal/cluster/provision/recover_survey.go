@@ -5,7 +5,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/netip"
 	"slices"
+	"strings"
 
 	"kvd/internal/client/apiclient/memberlist"
 	"kvd/internal/cluster/survey"
@@ -121,12 +123,35 @@ func (s setup) surveyOthers(ctx context.Context, l localState, more []member.Mem
 	client := s.newPeerClient()
 	defer client.Close()
 	o := survey.Observer{Cluster: l.cluster, ID: l.id, Members: l.members, URLs: s.ownPeerURLs()}
-	if s.config.moved() {
-		if planned, err := s.config.preview(); err == nil { // Writing the configuration reports the error.
-			o.URLs = config.URLStrings(planned.Advertise.Peer)
-		}
+	if taken := l.takenURLs(); taken != nil {
+		o.URLs = taken
 	}
 	return survey.Hosts(ctx, client, o, more)
+}
+
+// takenURLs returns the peer URLs of another member if this host has its address, and no longer has the local
+// member's. The configuration need not show that, because it may be outdated and listen on all addresses.
+func (l localState) takenURLs() []string {
+	self, _ := l.report().Member(l.id)
+	own := peerAddressOf(self)
+	if !own.IsValid() || !lacksAddress(own.Addr().String()) {
+		return nil
+	}
+	for _, m := range l.members {
+		if theirs := peerAddressOf(m); theirs.Port() == own.Port() && !lacksAddress(theirs.Addr().String()) {
+			return m.PeerURLs
+		}
+	}
+	return nil
+}
+
+// peerAddressOf returns the zero value unless a member has one peer URL, with an IP address.
+func peerAddressOf(m member.Member) (address netip.AddrPort) {
+	if len(m.PeerURLs) == 1 {
+		_, hostPort, _ := strings.Cut(m.PeerURLs[0], "://")
+		address, _ = netip.ParseAddrPort(hostPort)
+	}
+	return address
 }
 
 // survivors returns the surveyed members that may have data to keep. The log of a removed member can look

@@ -55,7 +55,7 @@ func TestRecoveryNamesTheSurvivorWithTheNewestLog(t *testing.T) {
 		if r.URL.Path == "/members" {
 			json.NewEncoder(w).Encode(all)
 		} else {
-			json.NewEncoder(w).Encode(peer.MemberStatus{Member: 2, Log: peer.LogEnd{Term: 6, Index: 10}})
+			json.NewEncoder(w).Encode(peer.MemberStatus{Member: 2, Removed: []member.ID{5}, Log: peer.LogEnd{Term: 6, Index: 10}})
 		}
 	}))
 	defer other.Close()
@@ -68,4 +68,25 @@ func TestRecoveryNamesTheSurvivorWithTheNewestLog(t *testing.T) {
 	testkit.Contains(t, fmt.Sprint(r.checkSurvivor(t.Context())), "the best survivor is", other.URL)
 	r.local.log.Term = 6
 	testkit.Must(t, r.checkSurvivor(t.Context()))
+	r.local.id = 5
+	testkit.Contains(t, fmt.Sprint(r.checkSurvivor(t.Context())), other.URL, "has continued without this member")
+}
+
+func TestHostHasTakenAnAddressOnlyIfItHasLostItsOwn(t *testing.T) {
+	const lacked, held = "http://203.0.113.1:2380", "http://127.0.0.1:2380"
+	for name, c := range map[string]struct {
+		own, other string
+		isTaken    bool
+	}{
+		"swap":                    {lacked, held, true},
+		"NAT":                     {lacked, "http://203.0.113.2:2380", false},
+		"NAT, and a second port":  {lacked, "http://127.0.0.1:2381", false},
+		"two members on one host": {"http://127.0.0.2:2380", held, false},
+		"host name":               {lacked, "http://localhost:2380", false},
+	} {
+		l := localState{id: 1, members: []member.Member{{ID: 1, PeerURLs: []string{c.own}}, {ID: 2, PeerURLs: []string{c.other}}}}
+		if got := l.takenURLs(); slices.Equal(got, []string{c.other}) != c.isTaken || slices.Contains(got, c.own) {
+			t.Errorf("%s: got %v", name, got)
+		}
+	}
 }
