@@ -128,6 +128,7 @@ func (s *site) divergedMembers() {
 		s.hosts[1:].run("systemctl stop kvd")
 		s.corruptValue(two)
 		two.startAndSee("found data inconsistency with peers", "differs on host1")
+		two.run("systemctl stop kvd")
 		s.runLines(s.commands("Quorum loss"))
 	}))
 	s.repair("a member differs from most members", s.withCanary(func() {
