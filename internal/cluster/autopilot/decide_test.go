@@ -312,14 +312,16 @@ func TestSpareReplacesAVoterThatDoesNotFinishItsRejoin(t *testing.T) {
 			m.replaceFor(2 * time.Minute) // The time before the rejoin does not count.
 			m.beginRejoin(c)
 			test.change(m)
-			m.replaceFor(9 * time.Minute)
+			m.replaceFor(10*time.Minute - time.Second)
 			m.wantActions(t)
 			m.wantLast(t, test.action, "")
-			m.replaceFor(2 * time.Minute)
-			m.wantVoters(t, a, b, d)
-			if len(m.Members) > 3 || m.Record != 0 {
-				t.Errorf("the learner or the record remains after %v", m.actions)
+			want := []action{actionRemove, actionPromote, actionClear}
+			if m.Record == 0 {
+				want = slices.Insert(want, 0, actionRecord)
 			}
+			m.replaceFor(2 * time.Second)
+			m.wantActions(t, want...)
+			m.wantVoters(t, a, b, d)
 		})
 	}
 }
@@ -352,7 +354,7 @@ func TestSpareDoesNotFillAVacancyThatIsUnclear(t *testing.T) {
 	}
 }
 
-func TestEachRejoinGetsItsOwnTime(t *testing.T) {
+func TestDeadAfterIsCountedAnewForEachRejoin(t *testing.T) {
 	m := newModel()
 	m.beginRejoin(c)
 	m.replaceFor(9 * time.Minute)
