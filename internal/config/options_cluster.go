@@ -160,8 +160,9 @@ func healingOptions(c *Config) []*option {
 		},
 		{
 			name: "dead-after", value: duration{&c.Healing.DeadAfter}, defaultText: "10m", flags: kvdOnly | clusterWide,
-			help: "Time for which a voter must be down before autopilot replaces it. " +
-				"Choose a time much longer than a reboot. A time below the default also shortens the other waits of " +
+			help: "Time for which a voter must be down or rejoining before autopilot replaces it. " +
+				"Choose a time much longer than a reboot or a transfer of the data. " +
+				"A time below the default also shortens the other waits of " +
 				"autopilot and leader-priority. Use the same value on all members.",
 		},
 		{
