@@ -276,7 +276,11 @@ func (m *testMember) awaitStreams(other *testMember) {
 	m.t.Helper()
 	testkit.Eventually(m.t, fmt.Sprintf("%s has opened both streams of %s", other.id, m.id), func() bool {
 		p := m.recipients.Load().peers[other.id]
-		return p.open(generalStream) && p.open(appendStream)
+		// The writer counts a stream as open before it has sent the response, which a test may then block.
+		isEstablished := func(k streamKind) bool {
+			return p.open(k) && other.log.Count(fmt.Sprintf("remote-peer-id=%s stream=%s direction=reading", m.id, k)) > 0
+		}
+		return isEstablished(generalStream) && isEstablished(appendStream)
 	})
 }
 
