@@ -203,6 +203,7 @@ func peerOptions(c *config.Config, opened *bootstrap.Member, secure *tlsFiles) p
 		Cluster:      opened.Cluster,
 		TokenDigest:  member.TokenDigest(c.Cluster.Token),
 		MaxLearners:  c.Cluster.MaxLearners,
+		Recovered:    opened.Recovered(),
 		URLs:         config.URLStrings(c.Advertise.Peer),
 		TLS:          secure.Client,
 		ReviewServer: secure.ReviewServer,

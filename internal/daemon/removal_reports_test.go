@@ -197,4 +197,7 @@ func TestARecoveredMemberStopsLookingForItsFormerMembers(t *testing.T) {
 	testkit.Must(t, h.paths(t, 2).WriteRecovery(record))
 	h.start(t, 2)
 	wantFormer(0)
+	if testkit.Value(h.paths(t, 2).ReadRecovery())(t).Seen.IsZero() {
+		t.Error("the record was deleted, so the member would trust the successors of its former members")
+	}
 }

@@ -46,11 +46,15 @@ func (p Paths) ReadRecovery() (r Recovery, err error) {
 	return r, err
 }
 
-// WriteRecovery stores the record, or deletes it if it has no former members.
+// Recovered reports whether the member has a record of a recovery, even a damaged one.
+func (m *Member) Recovered() bool {
+	_, err := os.Stat(filepath.Join(m.paths.Own, recoveryFile))
+	return !errors.Is(err, os.ErrNotExist)
+}
+
+// WriteRecovery stores the record. It is kept when no former member remains, because their cluster may
+// have replaced them.
 func (p Paths) WriteRecovery(r Recovery) error {
-	if len(r.Former) == 0 {
-		return p.removeMarker(recoveryFile)
-	}
 	text, err := json.Marshal(r)
 	if err != nil {
 		return err

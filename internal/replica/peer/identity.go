@@ -87,20 +87,6 @@ func (i *identity) removed(id member.ID) bool {
 	return v != nil && v.Removed(id)
 }
 
-// isOfFormerCluster reports whether a member must have joined the cluster that this member has left in a recovery.
-// The only voter knows all members of its own cluster.
-func (i *identity) isOfFormerCluster(id member.ID) bool {
-	v := i.view.Load()
-	if v == nil || len(v.RemovedIDs()) == 0 {
-		return false
-	}
-	if _, isListed := v.Member(id); isListed {
-		return false
-	}
-	voters := member.Voters(v.Members())
-	return len(voters) == 1 && voters[0].ID == i.id
-}
-
 // Reasons why a message is not delivered to raft.
 var (
 	errFromRemoved    = errors.New("cannot process message from removed member")
@@ -120,9 +106,6 @@ func (i *identity) checkRecipient(m *raftpb.Message) error {
 	if i.removed(from) {
 		i.logger.warn("rejected a message from a removed member", from.String(), "from", from.String())
 		return errFromRemoved
-	}
-	if i.isOfFormerCluster(from) {
-		return errNotMember
 	}
 	if to != i.id {
 		i.logger.warn("rejected a message addressed to another member", from.String(), "from", from.String(), "to", to.String())

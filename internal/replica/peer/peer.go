@@ -62,6 +62,7 @@ type Options struct {
 	Cluster      member.ClusterID   // this member's cluster ID
 	TokenDigest  member.ID          // digest of initial-cluster-token; sent to initial members on request
 	MaxLearners  int                // max-learners; sent to members that are about to add a learner
+	Recovered    bool               // this member has left a cluster in a recovery; see checkSender
 	URLs         []string           // this member's advertised peer URLs
 	LocalAddress string             // source IP address; by default, the kernel chooses
 	TLS          func() *tls.Config // called for each https request; must offer only http/1.1

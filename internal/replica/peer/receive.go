@@ -139,6 +139,13 @@ func (t *Transport) acceptPost(w http.ResponseWriter, r *http.Request) bool {
 		return false
 	}
 	t.addRemote(r.Header)
+	if err := t.checkSender(r.Context(), sender); err != nil {
+		t.tasks.done()
+		t.limitedLog.warn("rejected a message from a member that may belong to the cluster that this member left in a recovery",
+			sender.String(), "from", sender.String(), "remote-addr", r.RemoteAddr, "error", err)
+		http.Error(w, errNotMember.Error(), http.StatusPreconditionFailed)
+		return false
+	}
 	return true
 }
 

@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
+	"fmt"
 	"net/http"
 	"slices"
 	"sync"
@@ -74,6 +76,40 @@ func (c *Client) ExchangeSides(ctx context.Context, url string, own Side) (their
 	_, readErr := c.DowngradeEnabled(ctx, url)
 	r, err := c.Report(ctx, url)
 	return Side{Cluster: r.Cluster, Members: r.Members, Revision: r.History.Applied.Revision}, cmp.Or(err, readErr)
+}
+
+// checkSender returns an error if the sender of a POST request may belong to the cluster that this member has
+// left in a recovery. That cluster may still list this member, and Raft cannot tell the members that have
+// joined it since from those that have joined this cluster while this member was behind.
+//
+// The recovered member is the only one that the two clusters have in common. An unlisted sender is therefore
+// accepted if it lists any other member of this cluster. etcd serves that list too.
+func (t *Transport) checkSender(ctx context.Context, sender member.ID) error {
+	known := t.recipients.Load()
+	if !t.options.Recovered || known.peers[sender] != nil || t.self.removed(sender) {
+		return nil // A removed member is told of its removal later.
+	}
+	r := known.remotes[sender]
+	if r == nil {
+		return errNotMember
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(t.ctx, cancel)()
+	url := r.urls.pick()
+	_, theirs, err := t.client.Members(ctx, url)
+	if err == nil && !slices.ContainsFunc(theirs, func(m member.Member) bool { return m.ID == sender }) {
+		err = fmt.Errorf("the member at %s does not list the sender", url)
+	}
+	if err != nil {
+		r.urls.failed(url)
+		return err
+	}
+	if !slices.ContainsFunc(theirs, func(m member.Member) bool { return known.peers[m.ID] != nil }) {
+		return errors.New("the sender lists no other member of this cluster; " +
+			"if all of those were replaced while this member was down, replace it too with 'kvd member rejoin'")
+	}
+	return nil
 }
 
 // firstContact tracks the first attempt to open a stream from a peer. It is safe for concurrent use.

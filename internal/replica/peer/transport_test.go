@@ -385,13 +385,40 @@ func TestOptionsReportEveryError(t *testing.T) {
 }
 
 func TestRecoveredMemberIgnoresNewMembersOfItsFormerCluster(t *testing.T) {
-	a, b := newMember(t, 0xa), newMember(t, 0xb)
-	both := []member.Member{a.member(), b.member()}
-	a.Follow(viewOf(t, both))
-	testkit.Must(t, a.self.checkRecipient(heartbeat(0xc, 0xa, 1))) // This member may only be behind.
-	a.Follow(viewOf(t, both, 0xb))
-	if err := a.self.checkRecipient(heartbeat(0xc, 0xa, 1)); !errors.Is(err, errNotMember) {
-		t.Errorf("got %v", err)
+	t.Parallel()
+	const survivor, former, joined, sender, successor member.ID = 0xa, 0xb, 0xc, 0xd, 0xe
+	for name, c := range map[string]struct {
+		recovered, accepted bool
+		senderLists         []member.ID // nil if it does not respond
+	}{
+		"former cluster":                     {true, false, []member.ID{survivor, former, sender}},
+		"former cluster with only new hosts": {true, false, []member.ID{survivor, successor, sender}},
+		"own cluster":                        {true, true, []member.ID{survivor, joined, sender}},
+		"another member at its address":      {true, false, []member.ID{survivor, joined}},
+		"no response":                        {true, false, nil},
+		"never recovered":                    {false, true, nil},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			a := newMember(t, survivor, func(o *Options, _ *receivers) { o.Recovered = c.recovered })
+			a.Follow(viewOf(t, []member.Member{a.member(), {ID: joined, PeerURLs: []string{"http://127.0.0.1:1"}}}, former))
+			var listed []member.Member
+			for _, id := range c.senderLists {
+				listed = append(listed, member.Member{ID: id})
+			}
+			d := newMember(t, sender, func(_ *Options, r *receivers) {
+				if listed != nil {
+					r.Handlers.Members = func() []member.Member { return listed }
+				}
+			})
+			d.AddRemote(survivor, []string{a.url})
+			d.Send([]*raftpb.Message{heartbeat(sender, survivor, 1)})
+			isDelivered := func() bool { return a.fake.received(sender, 1) }
+			testkit.Eventually(t, "the message is handled", func() bool { return isDelivered() || d.fake.count(d.fake.lost, survivor) > 0 })
+			if isDelivered() != c.accepted {
+				t.Errorf("delivered: %v, want %v", isDelivered(), c.accepted)
+			}
+		})
 	}
 }
 
