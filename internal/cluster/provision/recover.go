@@ -126,8 +126,7 @@ func (r *recovery) checkSurvivor(ctx context.Context) error {
 	if !l.isIntactMemberOf(l.report()) {
 		return r.errNoData()
 	}
-	hasRemovedThisMember := func(m survey.Member) bool { return m.PeerStatus != nil && slices.Contains(m.PeerStatus.Removed, l.id) }
-	if later := r.survivors().RunningIn(l.cluster).Where(hasRemovedThisMember); len(later) > 0 {
+	if later := r.survivors().RunningIn(l.cluster).Where(l.isLeftOutBy); len(later) > 0 {
 		return fmt.Errorf(`nothing was changed: the cluster of %s has continued without this member; `+
 			`run "kvd cluster recover" on that host, or stop kvd there to give up its writes`, later[0])
 	}

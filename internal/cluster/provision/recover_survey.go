@@ -42,6 +42,14 @@ func (l localState) isIntactMemberOf(r member.Report) bool {
 	return listed && r.Cluster == l.cluster && l.damage == nil
 }
 
+// isLeftOutBy reports whether the cluster of a running member has continued without the local one. It has then
+// removed the local member or, in a recovery, a member that the local one lists.
+func (l localState) isLeftOutBy(other survey.Member) bool {
+	_, isListed := other.Report.Member(l.id)
+	wasRemoved := func(m member.Member) bool { return slices.Contains(other.PeerStatus.Removed, m.ID) }
+	return !isListed && other.PeerStatus != nil && slices.ContainsFunc(l.members, wasRemoved)
+}
+
 // readLocalState inspects the local member, whether or not it is running.
 func (s setup) readLocalState(ctx context.Context) (l localState, err error) {
 	paths := s.data.layout.Paths()

@@ -53,7 +53,7 @@ func TestRecoveryNamesTheSurvivorWithTheNewestLog(t *testing.T) {
 	other := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("X-Etcd-Cluster-ID", "7")
 		if r.URL.Path == "/members" {
-			json.NewEncoder(w).Encode(all)
+			json.NewEncoder(w).Encode(all[:4])
 		} else {
 			json.NewEncoder(w).Encode(peer.MemberStatus{Member: 2, Removed: []member.ID{5}, Log: peer.LogEnd{Term: 6, Index: 10}})
 		}
@@ -69,6 +69,9 @@ func TestRecoveryNamesTheSurvivorWithTheNewestLog(t *testing.T) {
 	r.local.log.Term = 6
 	testkit.Must(t, r.checkSurvivor(t.Context()))
 	r.local.id = 5
+	testkit.Contains(t, fmt.Sprint(r.checkSurvivor(t.Context())), other.URL, "has continued without this member")
+	// A recovery has removed member 5, and this member has since joined the side that still lists it.
+	r.local = localState{id: 6, cluster: 7, members: []member.Member{all[1], all[4], {ID: 6}}}
 	testkit.Contains(t, fmt.Sprint(r.checkSurvivor(t.Context())), other.URL, "has continued without this member")
 }
 

@@ -64,6 +64,14 @@ func Hosts(ctx context.Context, client *peer.Client, o Observer, more []member.M
 		return Probe(ctx, client, unprobed)
 	}
 	all := probeNew(append(o.others(), more...))
+	if self, isListed := (member.Report{Members: o.Members}).Member(o.ID); isListed && !member.ShareURL(self.PeerURLs, probed) {
+		// Another member may have taken the observer's former address. Anything else there is irrelevant.
+		former := Probe(ctx, client, []member.Member{{PeerURLs: self.PeerURLs}}).RunningIn(o.Cluster)
+		for _, m := range former.Without(o.ID).Without(0) {
+			all = append(all, m)
+			probed = append(probed, m.PeerURLs...)
+		}
+	}
 	var listed []member.Member
 	for _, m := range all.RunningIn(o.Cluster) {
 		listed = append(listed, m.Report.Members...)

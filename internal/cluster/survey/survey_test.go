@@ -150,15 +150,29 @@ func TestHostsFindsAMemberThatHasSwappedAddressesWithTheObserver(t *testing.T) {
 	}
 }
 
-// The listed address may be a gateway's, or belong to another cluster by now.
-func TestHostsDoesNotAskAtTheObserversListedAddressWithoutASwap(t *testing.T) {
+func TestHostsCountsOnlyAnotherMemberAtTheObserversFormerAddress(t *testing.T) {
 	closed := func() []string { return []string{"http://" + testkit.FreeAddress(t)} }
-	var listed []member.Member
-	listed = []member.Member{{ID: 1, PeerURLs: serve(t, 3, &listed)}, {ID: 2, PeerURLs: closed()}}
+	gateway := httptest.NewServer(http.NotFoundHandler())
+	defer gateway.Close()
 	client := peer.NewClient(peer.ClientOptions{})
 	defer client.Close()
-	if all := Hosts(t.Context(), client, Observer{Cluster: 7, ID: 1, Members: listed, URLs: closed()}, nil); len(all) != 1 || !all[0].IsDown() {
-		t.Errorf("got %+v, want only member 2, which is down", all)
+	current := []member.Member{{ID: 1}, {ID: 2}}
+	for name, c := range map[string]struct {
+		cluster member.ClusterID
+		former  []string
+		want    Presence
+	}{
+		"member 2":                  {7, serve(t, 2, &current), Up},
+		"the observer, through NAT": {7, serve(t, 1, &current), Down},
+		"an unlisted server":        {7, serve(t, 3, &current), Down},
+		"another cluster":           {8, serve(t, 2, &current), Down},
+		"a gateway":                 {7, []string{gateway.URL}, Down},
+	} {
+		outdated := []member.Member{{ID: 1, PeerURLs: c.former}, {ID: 2, PeerURLs: closed()}}
+		all := Hosts(t.Context(), client, Observer{Cluster: c.cluster, ID: 1, Members: outdated, URLs: closed()}, nil)
+		if len(all) != 1 || all[0].ID != 2 || all[0].Presence != c.want {
+			t.Errorf("%s: got %+v, want only member 2, with the presence %d", name, all, c.want)
+		}
 	}
 }
 
