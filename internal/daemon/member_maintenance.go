@@ -2,13 +2,16 @@ package daemon
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 
 	"kvd/internal/replica/bootstrap"
 	"kvd/internal/replica/maintenance"
 	"kvd/internal/replica/peer"
+	"kvd/internal/state"
 	"kvd/internal/state/lease"
 	"kvd/internal/state/member"
+	"kvd/internal/state/mvcc"
 	"kvd/internal/systemd"
 )
 
@@ -80,13 +83,14 @@ func (m *memberRole) reportCorrupt(alarmed []member.ID) {
 
 // others returns the client that maintenance uses to query other members.
 func (m *memberRole) others() maintenance.Others {
-	return maintenancePeers{m.transport.Client(), m.opened.Cluster}
+	return maintenancePeers{m.transport.Client(), m.opened.Cluster, m.replica.View}
 }
 
 // maintenancePeers implements maintenance.Others.
 type maintenancePeers struct {
 	client  *peer.Client
 	cluster member.ClusterID
+	view    func() *state.View
 }
 
 // Version implements maintenance.Others.
@@ -107,7 +111,22 @@ func (p maintenancePeers) Barrier(ctx context.Context, of member.Member) error {
 	return err
 }
 
-// HashKV implements maintenance.Others.
+// errSeparateCluster means that a member's data cannot be compared with this cluster's.
+var errSeparateCluster = errors.New("the member lists no other member of this cluster, so it was recovered separately or is far behind")
+
+// HashKV implements maintenance.Others. A member on the other side of a split brain has other data without being
+// corrupt. It is asked for its members last, so that a recovery between the requests is noticed.
 func (p maintenancePeers) HashKV(ctx context.Context, of member.Member, rev int64) (member.Hash, error) {
-	return p.client.HashKV(ctx, of.PeerURLs, p.cluster, rev)
+	hash, hashErr := p.client.HashKV(ctx, of.PeerURLs, p.cluster, rev)
+	if hashErr != nil && !errors.Is(hashErr, mvcc.ErrFuture) && !errors.Is(hashErr, mvcc.ErrCompacted) {
+		return hash, hashErr
+	}
+	theirs, err := p.Report(ctx, of)
+	if err != nil {
+		return member.Hash{}, err
+	}
+	if !member.ShareOther(p.view().Members.Members(), theirs.Members, of.ID) {
+		return member.Hash{}, errSeparateCluster
+	}
+	return hash, hashErr
 }

@@ -151,6 +151,26 @@ func TestMembersThatKeptTheirQuorumDisputeTheirRemoval(t *testing.T) {
 	})
 }
 
+func TestTheOtherSideOfASplitIsNotTakenForCorrupt(t *testing.T) {
+	t.Parallel()
+	h := newRecoveredHosts(t)
+	old := []*instance{h.run(t, 0, "--corrupt-check-time=200ms"), h.run(t, 1, "--corrupt-check-time=200ms")}
+	for _, d := range old {
+		d.level.SetLevel(slog.LevelDebug)
+	}
+	for _, d := range old {
+		d.log.wait(t, "this member has kept its quorum, and would dispute a report of its removal", 0)
+	}
+	writeKey(t, h.start(t, 2)[0], "recovered")
+	logs := func() string { return old[0].log.String() + old[1].log.String() }
+	checks := strings.Count(logs(), "finished peer corruption check")
+	testkit.Eventually(t, "two more checks have ended", func() bool { return strings.Count(logs(), "finished peer corruption check") > checks+2 })
+	if strings.Contains(logs(), "raising the CORRUPT alarm") {
+		t.Fatal("the recovered member was taken for corrupt")
+	}
+	testkit.Contains(t, logs(), errSeparateCluster.Error())
+}
+
 func TestASplitStaysReportedAfterTheRecoveredMemberWasRemoved(t *testing.T) {
 	t.Parallel()
 	h := newRecoveredHosts(t)

@@ -103,12 +103,10 @@ func (j *join) wasRecoveredSeparately(ctx context.Context, p *pki.Preview) bool 
 	return len(p.Cluster) > 2 && (len(known) == 1 || j.isSeparateCluster(known, j.data.member))
 }
 
-// isSeparateCluster reports whether the member list of the local member, self, has no other member in common with
-// the member list of the token's cluster. IDs are never reused, so both lists cannot belong to one cluster.
+// isSeparateCluster reports whether the member list of the local member, self, and the member list of the
+// token's cluster cannot belong to one cluster.
 func (j *join) isSeparateCluster(known []member.Member, self member.ID) bool {
-	others := survey.MembersOf(j.listed).Without(self).IDs()
-	isShared := func(m member.Member) bool { return slices.Contains(others, m.ID) }
-	return len(known) > 0 && len(others) > 0 && !slices.ContainsFunc(known, isShared)
+	return len(known) > 0 && len(survey.MembersOf(j.listed).Without(self)) > 0 && !member.ShareOther(known, j.listed, self)
 }
 
 // hasVoteToReclaim reports whether this host takes the place of a voter. A promoted spare still has

@@ -63,7 +63,7 @@ func (m *Member) forceNew(ctx context.Context, o *Options, mayBeCopy bool) error
 		}
 	}
 	if isCopy { // A copy must never contact the members of its original.
-		err = m.paths.removeMarker(recoveryFile)
+		err = m.paths.WriteRecovery(Recovery{})
 	} else {
 		others := slices.DeleteFunc(slices.Sorted(maps.Keys(votes)), func(id member.ID) bool { return id == m.ID })
 		err = m.paths.recordRecovery(m.Log, members, others)

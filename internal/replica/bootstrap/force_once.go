@@ -9,6 +9,8 @@ import (
 	"path/filepath"
 	"time"
 
+	"go.etcd.io/raft/v3/raftpb"
+
 	"kvd/internal/base/atomicfile"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/datadir"
@@ -93,6 +95,40 @@ func (m *Member) forceIfAsked(ctx context.Context, o *Options) error {
 		return err
 	}
 	return o.Paths().removeMarker(requestFile)
+}
+
+// resumeRecovery hides the former members again if the member has crashed before their removal reached the
+// database. Until the WAL is replayed, their leader could otherwise overwrite what this member has acknowledged.
+func (m *Member) resumeRecovery() error {
+	r, _ := m.paths.ReadRecovery() // The member warns of a damaged record later.
+	if m.Forced() || len(r.Former) == 0 {
+		return nil
+	}
+	hard, _, err := m.Log.InitialState()
+	if err != nil {
+		return err
+	}
+	at, err := m.consistentIndex()
+	if err != nil {
+		return err
+	}
+	unapplied := map[member.ID]bool{}
+	err = eachEntry(m.Log, hard.GetCommit(), func(e *raftpb.Entry) error {
+		if c, ok := parseChange(e); ok && c.Type == raftpb.ConfChangeRemoveNode && e.GetIndex() > at.Index {
+			if _, isFormer := (member.Report{Members: r.Former}).Member(c.ID); isFormer {
+				unapplied[c.ID] = true
+			}
+		}
+		return nil
+	})
+	if err != nil || len(unapplied) == 0 {
+		return err
+	}
+	stored, err := readMembers(m.Store)
+	if err == nil {
+		m.hideOthers(stored, unapplied)
+	}
+	return err
 }
 
 func (p Paths) removeMarker(name string) error {

@@ -293,10 +293,41 @@ func TestForceNewClusterAsksTheOthersFirst(t *testing.T) {
 			if contacted := m.PeerView(stored).Members(); len(stored.Members()) != 3 || len(contacted) != 1 || contacted[0].ID != m.ID {
 				t.Errorf("of the members %v, the transport sees %v", stored.Members(), contacted)
 			}
-			if r := testkit.Value(o.Paths().ReadRecovery())(t); len(r.Former) != c.former {
-				t.Errorf("the former members are %v", r.Former)
+			if r := testkit.Value(o.Paths().ReadRecovery())(t); len(r.Former) != c.former || !m.Recovered() {
+				t.Errorf("the former members are %v, and the record exists: %v", r.Former, m.Recovered())
 			}
 		})
+	}
+}
+
+func TestFormerMembersStayHiddenUntilTheirRemovalIsInTheDatabase(t *testing.T) {
+	o, _ := oneOfThree(t)
+	o.ForceNew = true
+	testkit.Must(t, testkit.Value(Open(t.Context(), o))(t).Close())
+	o.ForceNew = false
+	m := testkit.Value(Open(t.Context(), o))(t)
+	stored := m.Machine.Members().View()
+	if contacted := m.PeerView(stored).Members(); len(stored.Members()) != 3 || len(contacted) != 1 {
+		t.Errorf("of the members %v, the transport sees %v", stored.Members(), contacted)
+	}
+	applied := store.ConsistentIndex{Index: testkit.Value(m.Log.LastIndex())(t), Term: 1}
+	testkit.Must(t, errors.Join(m.Store.Commit(applied, &store.Batch{}), m.Close()))
+	m = testkit.Value(Open(t.Context(), o))(t)
+	defer m.Close()
+	if m.Forced() {
+		t.Error("the recovery is resumed although it is complete")
+	}
+}
+
+func TestNewMemberDoesNotInheritTheRecordOfARecovery(t *testing.T) {
+	o := initialMember(t.TempDir(), "m1")
+	testkit.Must(t, testkit.Value(Open(t.Context(), o))(t).Close())
+	testkit.Must(t, o.Paths().WriteRecovery(Recovery{}))
+	testkit.Must(t, errors.Join(os.RemoveAll(o.Paths().Log), os.RemoveAll(o.Paths().Snap)))
+	m := testkit.Value(Open(t.Context(), o))(t)
+	defer m.Close()
+	if m.Recovered() {
+		t.Error("the new member counts as recovered, and would reject its first leader")
 	}
 }
 

@@ -142,11 +142,16 @@ func (d *directory) mayRedirect(r *http.Request, o address.Observations) bool {
 // certifies reports whether the other end's certificate is acceptable for member id. It returns
 // false only if the certificate names a different member.
 func (d *directory) certifies(state *tls.ConnectionState, id member.ID) bool {
-	if d.memberOf == nil || state == nil || len(state.PeerCertificates) == 0 {
-		return true
-	}
-	named := d.memberOf(state.PeerCertificates[0])
+	named := d.certified(state)
 	return named == 0 || named == id
+}
+
+// certified returns the member that a connection's certificate was issued to, or zero if it does not say.
+func (d *directory) certified(state *tls.ConnectionState) member.ID {
+	if d.memberOf == nil || state == nil || len(state.PeerCertificates) == 0 {
+		return 0
+	}
+	return d.memberOf(state.PeerCertificates[0])
 }
 
 // addCandidates notes URLs at which members may be. It drops those that exceed maxCandidates.

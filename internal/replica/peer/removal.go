@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"net/http"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 
@@ -82,34 +83,57 @@ func (c *Client) ExchangeSides(ctx context.Context, url string, own Side) (their
 // left in a recovery. That cluster may still list this member, and Raft cannot tell the members that have
 // joined it since from those that have joined this cluster while this member was behind.
 //
-// The recovered member is the only one that the two clusters have in common. An unlisted sender is therefore
-// accepted if it lists any other member of this cluster. etcd serves that list too.
+// The sender belongs to this cluster if it lists another member of it, or has removed one. etcd tells only
+// the former.
 func (t *Transport) checkSender(ctx context.Context, sender member.ID) error {
-	known := t.recipients.Load()
-	if !t.options.Recovered || known.peers[sender] != nil || t.self.removed(sender) {
-		return nil // A removed member is told of its removal later.
+	if !t.isUnknownAfterRecovery(sender) {
+		return nil
 	}
-	r := known.remotes[sender]
-	if r == nil {
+	r := t.recipients.Load().remotes[sender]
+	own := t.self.view.Load()
+	if r == nil || own == nil {
 		return errNotMember
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(t.ctx, cancel)()
 	url := r.urls.pick()
-	_, theirs, err := t.client.Members(ctx, url)
-	if err == nil && !slices.ContainsFunc(theirs, func(m member.Member) bool { return m.ID == sender }) {
-		err = fmt.Errorf("the member at %s does not list the sender", url)
-	}
-	if err != nil {
+	theirs, err := t.client.Report(ctx, url)
+	if _, isListed := theirs.Member(sender); !isListed {
 		r.urls.failed(url)
-		return err
+		return cmp.Or(err, fmt.Errorf("the member at %s does not list the sender", url))
 	}
-	if !slices.ContainsFunc(theirs, func(m member.Member) bool { return known.peers[m.ID] != nil }) {
-		return errors.New("the sender lists no other member of this cluster; " +
-			"if all of those were replaced while this member was down, replace it too with 'kvd member rejoin'")
+	if member.ShareOther(own.Members(), theirs.Members, t.options.Member) {
+		return nil
 	}
-	return nil
+	status, _ := t.client.MemberStatus(ctx, url) // zero on error
+	if slices.ContainsFunc(own.Members(), func(m member.Member) bool {
+		return m.ID != t.options.Member && slices.Contains(status.Removed, m.ID)
+	}) {
+		return nil
+	}
+	return errors.New("the sender knows no other member of this cluster")
+}
+
+// isUnknownAfterRecovery reports whether this member has been recovered, and neither lists the given one nor has removed it.
+func (t *Transport) isUnknownAfterRecovery(id member.ID) bool {
+	return t.options.Recovered && t.recipients.Load().peers[id] == nil && !t.self.removed(id)
+}
+
+// RejectFormerCluster wraps the handler of the peer port. On a recovered member, it rejects the requests with which
+// a new member of the former cluster could change anything, such as the certificates or the CA keys. A new member of
+// this cluster retries until this one lists it. Only the built-in CA identifies the sender of such a request.
+func (t *Transport) RejectFormerCluster(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		mayChange := r.Method != http.MethodGet && strings.HasPrefix(r.URL.Path, "/kvd/") && r.URL.Path != SidePath
+		if mayChange {
+			if sender := t.directory.certified(r.TLS); sender != 0 && sender != t.options.Member && t.isUnknownAfterRecovery(sender) {
+				http.Error(w, errNotMember.Error(), http.StatusPreconditionFailed)
+				return
+			}
+		}
+		next.ServeHTTP(w, r)
+	})
 }
 
 // firstContact tracks the first attempt to open a stream from a peer. It is safe for concurrent use.

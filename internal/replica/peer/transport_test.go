@@ -3,10 +3,13 @@ package peer
 import (
 	"bytes"
 	"context"
+	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"io"
 	"net"
 	"net/http"
+	"net/http/httptest"
 	"os"
 	"runtime"
 	"slices"
@@ -390,13 +393,15 @@ func TestRecoveredMemberIgnoresNewMembersOfItsFormerCluster(t *testing.T) {
 	for name, c := range map[string]struct {
 		recovered, accepted bool
 		senderLists         []member.ID // nil if it does not respond
+		senderRemoved       []member.ID
 	}{
-		"former cluster":                     {true, false, []member.ID{survivor, former, sender}},
-		"former cluster with only new hosts": {true, false, []member.ID{survivor, successor, sender}},
-		"own cluster":                        {true, true, []member.ID{survivor, joined, sender}},
-		"another member at its address":      {true, false, []member.ID{survivor, joined}},
-		"no response":                        {true, false, nil},
-		"never recovered":                    {false, true, nil},
+		"former cluster":                     {true, false, []member.ID{survivor, former, sender}, nil},
+		"former cluster with only new hosts": {true, false, []member.ID{survivor, successor, sender}, []member.ID{former}},
+		"own cluster":                        {true, true, []member.ID{survivor, joined, sender}, nil},
+		"own cluster with only new hosts":    {true, true, []member.ID{survivor, successor, sender}, []member.ID{former, joined}},
+		"another member at its address":      {true, false, []member.ID{survivor, joined}, nil},
+		"no response":                        {true, false, nil, nil},
+		"never recovered":                    {false, true, nil, nil},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -409,6 +414,7 @@ func TestRecoveredMemberIgnoresNewMembersOfItsFormerCluster(t *testing.T) {
 			d := newMember(t, sender, func(_ *Options, r *receivers) {
 				if listed != nil {
 					r.Handlers.Members = func() []member.Member { return listed }
+					r.Handlers.MemberStatus = func() MemberStatus { return MemberStatus{Removed: c.senderRemoved} }
 				}
 			})
 			d.AddRemote(survivor, []string{a.url})
@@ -419,6 +425,36 @@ func TestRecoveredMemberIgnoresNewMembersOfItsFormerCluster(t *testing.T) {
 				t.Errorf("delivered: %v, want %v", isDelivered(), c.accepted)
 			}
 		})
+	}
+}
+
+func TestRecoveredMemberAcceptsNoChangesFromUnlistedCertificates(t *testing.T) {
+	for _, c := range []struct {
+		recovered    bool
+		sender       member.ID
+		method, path string
+		want         int
+	}{
+		{true, 0xc, http.MethodPut, certificatesPath, http.StatusPreconditionFailed},
+		{true, 0xc, http.MethodPost, "/kvd/authority/keys", http.StatusPreconditionFailed},
+		{true, 0xc, http.MethodPost, SidePath, http.StatusOK},
+		{true, 0xc, http.MethodGet, memberStatusPath, http.StatusOK},
+		{true, 0xa, http.MethodPut, certificatesPath, http.StatusOK},
+		{true, 0xb, http.MethodPut, certificatesPath, http.StatusOK},
+		{false, 0xc, http.MethodPut, certificatesPath, http.StatusOK},
+	} {
+		a := newMember(t, 0xa, func(o *Options, _ *receivers) {
+			o.Recovered = c.recovered
+			o.MemberOf = func(*x509.Certificate) member.ID { return c.sender }
+		})
+		a.Follow(viewOf(t, []member.Member{a.member(), {ID: 0xb, PeerURLs: []string{"http://127.0.0.1:1"}}}))
+		request := httptest.NewRequest(c.method, c.path, nil)
+		request.TLS = &tls.ConnectionState{PeerCertificates: []*x509.Certificate{{}}}
+		response := httptest.NewRecorder()
+		a.RejectFormerCluster(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})).ServeHTTP(response, request)
+		if response.Code != c.want {
+			t.Errorf("%+v: got status %d", c, response.Code)
+		}
 	}
 }
 

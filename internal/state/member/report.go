@@ -44,6 +44,15 @@ func ShareURL(a, b []string) bool {
 	return slices.ContainsFunc(a, func(url string) bool { return slices.Contains(b, url) })
 }
 
+// ShareOther reports whether two member lists have a member other than id in common. The two sides of a
+// split brain have none but the recovered member, because IDs are never reused.
+func ShareOther(a, b []Member, id ID) bool {
+	return slices.ContainsFunc(a, func(m Member) bool {
+		_, isShared := Report{Members: b}.Member(m.ID)
+		return isShared && m.ID != id
+	})
+}
+
 func (r Report) find(match func(Member) bool) (Member, bool) {
 	if at := slices.IndexFunc(r.Members, match); at >= 0 {
 		return r.Members[at], true
