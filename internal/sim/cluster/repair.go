@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"kvd/internal/doctor"
+	"kvd/internal/pki"
 	"kvd/internal/sim/plan"
 )
 
@@ -238,6 +239,14 @@ func (o *operator) regainQuorum(h *history) {
 	// A new member that is still waiting for its data cannot be asked, and the command advises to stop it.
 	for _, empty := range filter(o.hosts, func(s *host) bool { return s.isInUse() && s.IsOn() && s.history() == nil }) {
 		empty.service.stop()
+	}
+	// Nor can a member that has moved while no signer was left to renew its certificate.
+	isSigner := func(s *host) bool { return s.hasFile(dataDir + "/" + pki.KeysFile) }
+	hasMoved := func(s *host) bool { return s.moved }
+	if o.setup.BuiltInCA && slices.ContainsFunc(survivors, hasMoved) && !slices.ContainsFunc(survivors, isSigner) {
+		for _, other := range survivors[1:] {
+			other.service.stop()
+		}
 	}
 }
 

@@ -104,9 +104,17 @@ func (o *walObserver) announce(entry *raftpb.Entry) {
 	h, w := o.host, o.host.world
 	if entry.GetType() == raftpb.EntryNormal {
 		var request pb.InternalRaftRequest
-		if proto.Unmarshal(entry.GetData(), &request) == nil && request.GetLeaseCheckpoint() != nil {
+		if proto.Unmarshal(entry.GetData(), &request) != nil {
+			return
+		}
+		if request.GetLeaseCheckpoint() != nil {
 			w.logf(h, "proposes a lease checkpoint")
 			w.emit(plan.Checkpointed, h)
+		}
+		alarm := request.GetAlarm()
+		isCorrupt := alarm.GetAction() == pb.AlarmRequest_ACTIVATE && alarm.GetAlarm() == pb.AlarmType_CORRUPT
+		if isCorrupt && !w.mayDiverge {
+			w.failf(plan.FalseAlarm, "%v has raised the CORRUPT alarm for member %x", h, alarm.GetMemberID())
 		}
 		return
 	}

@@ -56,6 +56,9 @@ type world struct {
 	waiters    map[plan.Event][]chan *host
 	lastEvent  map[plan.Event]time.Duration
 
+	// mayDiverge means that the plan can give members of one cluster different data.
+	mayDiverge bool
+
 	result plan.Result
 	ended  chan plan.Result
 }
@@ -63,12 +66,13 @@ type world struct {
 // Run executes a plan. It must be called in a synctest bubble, and leaves goroutines behind.
 func Run(p plan.Plan, in Inputs) plan.Result {
 	w := &world{
-		Inputs:    in,
-		setup:     &p.Setup,
-		waiters:   map[plan.Event][]chan *host{},
-		lastEvent: map[plan.Event]time.Duration{},
-		result:    plan.Result{Counts: map[string]int{}},
-		ended:     make(chan plan.Result, 1),
+		Inputs:     in,
+		setup:      &p.Setup,
+		mayDiverge: p.Has(plan.RollBack, plan.Restore),
+		waiters:    map[plan.Event][]chan *host{},
+		lastEvent:  map[plan.Event]time.Duration{},
+		result:     plan.Result{Counts: map[string]int{}},
+		ended:      make(chan plan.Result, 1),
 	}
 	w.kernel = kernel.New(in.Runtime, map[string]func(){
 		"/usr/bin/kvd":       in.Kvd,

@@ -59,7 +59,15 @@ func Generate(seed uint64) Plan {
 		p.Steps = append(p.Steps, *step)
 	}
 	slices.SortStableFunc(p.Steps, func(a, b Step) int { return cmp.Compare(a.At, b.At) })
+	if p.Has(Recover) { // A split does not last for the default interval.
+		p.Setup.Options = "corrupt-check-time = \"10s\"\n"
+	}
 	return p
+}
+
+// Has reports whether a step of the plan has one of the actions.
+func (p *Plan) Has(actions ...Action) bool {
+	return slices.ContainsFunc(p.Steps, func(s Step) bool { return slices.Contains(actions, s.Action) })
 }
 
 // Goals returns everything that a range of seeds must reach: all checks, actions, events and pairs.

@@ -37,6 +37,7 @@ const (
 	TermLedTwice  Check = "term led twice"
 	EntriesDiffer Check = "entries differ"
 	StatesDiffer  Check = "states differ"
+	FalseAlarm    Check = "intact data reported as corrupt"
 	Crashed       Check = "crash"
 	SetupFailed   Check = "setup failed"
 
