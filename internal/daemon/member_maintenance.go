@@ -112,7 +112,7 @@ func (p maintenancePeers) Barrier(ctx context.Context, of member.Member) error {
 }
 
 // errSeparateCluster means that a member's data cannot be compared with this cluster's.
-var errSeparateCluster = errors.New("the member lists no other member of this cluster, so it was recovered separately or is far behind")
+var errSeparateCluster = errors.New("the server at the member's address belongs to a separately recovered cluster, or is far behind")
 
 // HashKV implements maintenance.Others. A member on the other side of a split brain has other data without being
 // corrupt. It is asked for its members last, so that a recovery between the requests is noticed.
@@ -125,7 +125,7 @@ func (p maintenancePeers) HashKV(ctx context.Context, of member.Member, rev int6
 	if err != nil {
 		return member.Hash{}, err
 	}
-	if !member.ShareOther(p.view().Members.Members(), theirs.Members, of.ID) {
+	if _, isListed := theirs.Member(of.ID); !isListed || !member.ShareOther(p.view().Members.Members(), theirs.Members, of.ID) {
 		return member.Hash{}, errSeparateCluster
 	}
 	return hash, hashErr

@@ -121,7 +121,7 @@ func (m *memberRole) servePeers(rejoins *autorejoin.Helper) {
 	if rejoins != nil {
 		mux.Handle("POST "+peer.RejoinPath, rejoins)
 	}
-	m.serveHTTP("peers", m.transport.RejectFormerCluster(m.certificates.peerHandler(mux)), listeners(m.ports.peer), m.transport.Prepare)
+	m.serveHTTP("peers", m.transport.CheckParties(m.certificates.peerHandler(mux)), listeners(m.ports.peer), m.transport.Prepare)
 }
 
 // firstResponse tries each URL in turn and returns the first successful response. Each attempt gets

@@ -13,15 +13,16 @@ import (
 	"kvd/internal/state/member"
 )
 
-// Remote sends HTTP requests to the peer ports of other members.
+// Remote sends HTTP requests to the peer ports of other members. A request fails if another member
+// has the recipient's address, unless the recipient's ID is 0.
 type Remote interface {
 	// Certificates reads a member's certificates with a GET, or replaces them with a PUT if body is
 	// not nil, and returns the response body. It returns errors.ErrUnsupported if the member does
 	// not serve that path.
-	Certificates(ctx context.Context, urls []string, body []byte) ([]byte, error)
+	Certificates(ctx context.Context, to member.Member, body []byte) ([]byte, error)
 	// PostCA sends a POST to an endpoint that HandlePeer registered. It reports errors as
 	// Certificates does.
-	PostCA(ctx context.Context, urls []string, endpoint string, body []byte) ([]byte, error)
+	PostCA(ctx context.Context, to member.Member, endpoint string, body []byte) ([]byte, error)
 }
 
 // Fleet reads and replaces the certificates of all members, including the local one.
@@ -43,7 +44,7 @@ func (f *Fleet) read(ctx context.Context, m member.Member) (*Certificates, error
 	if m.ID == f.Self {
 		return f.Host.loaded(ctx)
 	}
-	text, err := f.Remote.Certificates(ctx, m.PeerURLs, nil)
+	text, err := f.Remote.Certificates(ctx, m, nil)
 	if err != nil {
 		return nil, err
 	}
@@ -63,7 +64,7 @@ func (f *Fleet) write(ctx context.Context, m member.Member, k *keys, c *Certific
 	if err != nil {
 		return err
 	}
-	_, err = f.Remote.Certificates(ctx, m.PeerURLs, body)
+	_, err = f.Remote.Certificates(ctx, m, body)
 	return err
 }
 
@@ -96,12 +97,12 @@ func HandlePeer[Q any](mux *http.ServeMux, endpoint string, handle func(*http.Re
 
 // CallPeer sends a JSON request to an endpoint that another member registered with HandlePeer, and
 // decodes the response.
-func CallPeer[A any](ctx context.Context, remote Remote, urls []string, endpoint string, request any) (response A, err error) {
+func CallPeer[A any](ctx context.Context, remote Remote, to member.Member, endpoint string, request any) (response A, err error) {
 	text, err := json.Marshal(request)
 	if err != nil {
 		return response, err
 	}
-	if text, err = remote.PostCA(ctx, urls, endpoint, text); err != nil {
+	if text, err = remote.PostCA(ctx, to, endpoint, text); err != nil {
 		return response, err
 	}
 	err = json.Unmarshal(text, &response)

@@ -155,7 +155,8 @@ func (f *testFleet) EverMember(id member.ID) bool {
 }
 
 // Certificates implements Remote.
-func (f *testFleet) Certificates(_ context.Context, urls []string, body []byte) ([]byte, error) {
+func (f *testFleet) Certificates(_ context.Context, to member.Member, body []byte) ([]byte, error) {
+	urls := to.PeerURLs
 	if body == nil {
 		return f.call(urls[0], f.hosts[urls[0]].Routes, httptest.NewRequest(http.MethodGet, certificatesPath, nil))
 	}
@@ -165,7 +166,8 @@ func (f *testFleet) Certificates(_ context.Context, urls []string, body []byte) 
 }
 
 // PostCA implements Remote.
-func (f *testFleet) PostCA(_ context.Context, urls []string, endpoint string, body []byte) ([]byte, error) {
+func (f *testFleet) PostCA(_ context.Context, to member.Member, endpoint string, body []byte) ([]byte, error) {
+	urls := to.PeerURLs
 	r := httptest.NewRequest(http.MethodPost, "/kvd/authority/"+endpoint, bytes.NewReader(body))
 	r.TLS = &tls.ConnectionState{PeerCertificates: []*x509.Certificate{{}}}
 	if endpoint == usageEndpoint && urls[0] != f.older {

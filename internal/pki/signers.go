@@ -40,7 +40,7 @@ func (f *Fleet) survey(ctx context.Context, all []member.Member, own version) ma
 			continue
 		}
 		wg.Go(func() {
-			s, err := CallPeer[keyringStatus](ctx, f.Remote, m.PeerURLs, statusEndpoint, own)
+			s, err := CallPeer[keyringStatus](ctx, f.Remote, m, statusEndpoint, own)
 			if err == nil || errors.Is(err, errors.ErrUnsupported) {
 				mu.Lock()
 				defer mu.Unlock()
@@ -214,7 +214,7 @@ func (r *Renewal) updateSigner(ctx context.Context, k *keys, m member.Member, s 
 	if err != nil {
 		return err
 	}
-	theirs, err := CallPeer[map[string]issuedRecord](ctx, r.Remote, m.PeerURLs, keysEndpoint, msg)
+	theirs, err := CallPeer[map[string]issuedRecord](ctx, r.Remote, m, keysEndpoint, msg)
 	if err != nil {
 		return err
 	}

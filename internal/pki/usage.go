@@ -137,7 +137,7 @@ func (f *Fleet) usage(ctx context.Context, all []member.Member, k *keys) usage {
 			reports[i] = f.Host.report(activeCA)
 			continue
 		}
-		requests.Go(func() { reports[i], errs[i] = CallPeer[usage](ctx, f.Remote, m.PeerURLs, usageEndpoint, activeCA) })
+		requests.Go(func() { reports[i], errs[i] = CallPeer[usage](ctx, f.Remote, m, usageEndpoint, activeCA) })
 	}
 	requests.Wait()
 	total := usage{Observed: maxClientGrace}

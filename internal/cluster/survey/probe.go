@@ -63,14 +63,15 @@ func Hosts(ctx context.Context, client *peer.Client, o Observer, more []member.M
 		}
 		return Probe(ctx, client, unprobed)
 	}
-	all := probeNew(append(o.others(), more...))
-	if self, isListed := (member.Report{Members: o.Members}).Member(o.ID); isListed && !member.ShareURL(self.PeerURLs, probed) {
-		// Another member may have taken the observer's former address. Anything else there is irrelevant.
-		former := Probe(ctx, client, []member.Member{{PeerURLs: self.PeerURLs}}).RunningIn(o.Cluster)
-		for _, m := range former.Without(o.ID).Without(0) {
-			all = append(all, m)
-			probed = append(probed, m.PeerURLs...)
-		}
+	first := append(o.others(), more...)
+	var former Members
+	var probing sync.WaitGroup
+	probing.Go(func() { former = o.probeFormerAddress(ctx, client, first) })
+	all := probeNew(first)
+	probing.Wait()
+	for _, m := range former {
+		all = append(all, m)
+		probed = append(probed, m.PeerURLs...)
 	}
 	var listed []member.Member
 	for _, m := range all.RunningIn(o.Cluster) {
@@ -81,6 +82,19 @@ func Hosts(ctx context.Context, client *peer.Client, o Observer, more []member.M
 	return all.Where(func(m Member) bool {
 		_, hasMoved := running.Find(m.ID)
 		return !m.IsDown() || !hasMoved
+	})
+}
+
+// probeFormerAddress returns the member that has taken the observer's listed address, if the observer has moved
+// and none of the given members is listed there. Any other server at that address is irrelevant.
+func (o Observer) probeFormerAddress(ctx context.Context, client *peer.Client, others []member.Member) Members {
+	self, _ := member.Report{Members: o.Members}.Member(o.ID)
+	if _, isTaken := (member.Report{Members: others}).At(self.PeerURLs); isTaken || member.ShareURL(self.PeerURLs, o.URLs) {
+		return nil
+	}
+	return Probe(ctx, client, []member.Member{{Name: "a member", PeerURLs: self.PeerURLs}}).Where(func(m Member) bool {
+		isOtherMember := m.IsUp() && m.Report.Cluster == o.Cluster && m.ID != 0 && m.ID != o.ID
+		return isOtherMember || errors.Is(m.Err, peer.ErrRemoved)
 	})
 }
 

@@ -70,7 +70,7 @@ func (s *Server) PeerRoutes(mux *http.ServeMux) {
 // present the certificate of a current member.
 func RequestToken(ctx context.Context, remote pki.Remote, peerURL string, ttl time.Duration) (pki.Token, error) {
 	request := tokenRequest{TTL: ttl.String(), Uses: 1}
-	created, err := pki.CallPeer[tokenResponse](ctx, remote, []string{peerURL}, createTokenEndpoint, request)
+	created, err := pki.CallPeer[tokenResponse](ctx, remote, member.Member{PeerURLs: []string{peerURL}}, createTokenEndpoint, request)
 	if err != nil {
 		return pki.Token{}, err
 	}
@@ -92,7 +92,7 @@ func (s *Server) createToken(r *http.Request) (any, error) {
 	}
 	var errs []error
 	for _, m := range s.otherSigners(r.Context()) {
-		created, err := pki.CallPeer[*tokenResponse](r.Context(), s.Remote, m.PeerURLs, createTokenEndpoint, wanted)
+		created, err := pki.CallPeer[*tokenResponse](r.Context(), s.Remote, m, createTokenEndpoint, wanted)
 		if err == nil {
 			s.Logger.Info("created a join token", "invitation", created.ID, "at", m.Name, "by", listen.UserOf(r))
 			return created, nil
@@ -148,7 +148,7 @@ func (s *Server) listTokens(r *http.Request) (any, error) {
 	}
 	all, err := s.listLocalTokens()
 	for _, m := range others {
-		theirs, callErr := pki.CallPeer[[]tokenResponse](r.Context(), s.Remote, m.PeerURLs, listTokensEndpoint, struct{}{})
+		theirs, callErr := pki.CallPeer[[]tokenResponse](r.Context(), s.Remote, m, listTokensEndpoint, struct{}{})
 		all = append(all, theirs...)
 		err = errors.Join(err, callErr)
 	}
@@ -177,7 +177,7 @@ func (s *Server) revokeToken(r *http.Request) (any, error) {
 		return done, err
 	}
 	for _, m := range s.otherSigners(r.Context()) {
-		if done, err := pki.CallPeer[*tokenResponse](r.Context(), s.Remote, m.PeerURLs, revokeTokenEndpoint, id); err == nil {
+		if done, err := pki.CallPeer[*tokenResponse](r.Context(), s.Remote, m, revokeTokenEndpoint, id); err == nil {
 			return done, nil
 		}
 	}

@@ -194,11 +194,16 @@ func configuration(log *wal.Log, start *raftpb.ConfState, commit uint64) (votes,
 
 // eachEntry calls visit for the WAL's entries up to index last, and stops at the first error.
 func eachEntry(log *wal.Log, last uint64, visit func(*raftpb.Entry) error) error {
+	return eachEntryAfter(log, 0, last, visit)
+}
+
+// eachEntryAfter is like eachEntry, but skips the entries up to index after.
+func eachEntryAfter(log *wal.Log, after, last uint64, visit func(*raftpb.Entry) error) error {
 	first, err := log.FirstIndex()
 	if err != nil {
 		return err
 	}
-	for first <= last {
+	for first = max(first, after+1); first <= last; {
 		const atOnce = 1 << 20
 		entries, err := log.Entries(first, last+1, atOnce)
 		if err != nil {

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/base/atomicfile"
 	"kvd/internal/state/member"
@@ -113,11 +114,14 @@ func (m *Member) resumeRecovery() error {
 		return err
 	}
 	unapplied := map[member.ID]bool{}
-	err = eachEntry(m.Log, hard.GetCommit(), func(e *raftpb.Entry) error {
-		if c, ok := parseChange(e); ok && c.Type == raftpb.ConfChangeRemoveNode && e.GetIndex() > at.Index {
-			if _, isFormer := (member.Report{Members: r.Former}).Member(c.ID); isFormer {
-				unapplied[c.ID] = true
-			}
+	err = eachEntryAfter(m.Log, at.Index, hard.GetCommit(), func(e *raftpb.Entry) error {
+		var c raftpb.ConfChange
+		if e.GetType() != raftpb.EntryConfChange || proto.Unmarshal(e.GetData(), &c) != nil {
+			return nil
+		}
+		former, isFormer := member.Report{Members: r.Former}.Member(member.ID(c.GetNodeId()))
+		if isFormer && c.GetType() == raftpb.ConfChangeRemoveNode && c.GetId() == 0 { // No request has asked for a forced removal.
+			unapplied[former.ID] = true
 		}
 		return nil
 	})

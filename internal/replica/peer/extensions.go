@@ -22,18 +22,23 @@ const certificatesPath = "/kvd/certificates"
 // Certificates returns a member's certificates or, if renewed is not nil, sends it new ones. Package
 // pki defines the request and response bodies. The error wraps errors.ErrUnsupported if the member
 // does not have the endpoint, for example because it runs etcd.
-func (c *Client) Certificates(ctx context.Context, urls []string, renewed []byte) ([]byte, error) {
+func (c *Client) Certificates(ctx context.Context, to member.Member, renewed []byte) ([]byte, error) {
 	httpMethod := http.MethodGet
 	if renewed != nil {
 		httpMethod = http.MethodPut
 	}
-	return c.kvdRequest(ctx, httpMethod, urls, certificatesPath, renewed)
+	return c.kvdRequest(ctx, httpMethod, to, certificatesPath, renewed)
 }
 
-// kvdRequest sends a request to an endpoint that only kvd has.
-func (c *Client) kvdRequest(ctx context.Context, httpMethod string, urls []string, path string, body []byte) ([]byte, error) {
-	return tryURLs(ctx, urls, func(url string) ([]byte, error) {
-		response, err := c.request(ctx, httpMethod, url, path, nil, body, maxResponseBytes)
+// kvdRequest sends a request to an endpoint that only kvd has. If the recipient has an ID, any other member at its
+// address rejects the request.
+func (c *Client) kvdRequest(ctx context.Context, httpMethod string, to member.Member, path string, body []byte) ([]byte, error) {
+	header := map[string]string{}
+	if to.ID != 0 {
+		header[headerTo] = to.ID.String()
+	}
+	return tryURLs(ctx, to.PeerURLs, func(url string) ([]byte, error) {
+		response, err := c.request(ctx, httpMethod, url, path, header, body, maxResponseBytes)
 		switch {
 		case err != nil:
 			return nil, err
@@ -48,8 +53,8 @@ func (c *Client) kvdRequest(ctx context.Context, httpMethod string, urls []strin
 
 // PostCA sends a request to one of the endpoints through which members share the built-in CA.
 // Package pki defines the request and response bodies. It returns the same errors as Certificates.
-func (c *Client) PostCA(ctx context.Context, urls []string, endpoint string, body []byte) ([]byte, error) {
-	return c.kvdRequest(ctx, http.MethodPost, urls, "/kvd/authority/"+endpoint, body)
+func (c *Client) PostCA(ctx context.Context, to member.Member, endpoint string, body []byte) ([]byte, error) {
+	return c.kvdRequest(ctx, http.MethodPost, to, "/kvd/authority/"+endpoint, body)
 }
 
 // RejoinPath is the endpoint of members that have auto-rejoin enabled.
@@ -58,7 +63,7 @@ const RejoinPath = "/kvd/rejoin"
 // PostRejoin sends a request to RejoinPath. Package autorejoin defines the request and response
 // bodies. It returns the same errors as Certificates.
 func (c *Client) PostRejoin(ctx context.Context, urls []string, body []byte) ([]byte, error) {
-	return c.kvdRequest(ctx, http.MethodPost, urls, RejoinPath, body)
+	return c.kvdRequest(ctx, http.MethodPost, member.Member{PeerURLs: urls}, RejoinPath, body)
 }
 
 // AwaitsRejoin reports whether the process at a peer URL has no usable data and waits to be replaced.
@@ -78,7 +83,7 @@ const pinPath = "/kvd/pin-leader/"
 // PinLeader tells the member at urls that move-leader has chosen a leader. The error wraps
 // errors.ErrUnsupported if that member runs etcd or an older kvd.
 func (c *Client) PinLeader(ctx context.Context, urls []string, leader member.ID) error {
-	_, err := c.kvdRequest(ctx, http.MethodPost, urls, pinPath+leader.String(), nil)
+	_, err := c.kvdRequest(ctx, http.MethodPost, member.Member{PeerURLs: urls}, pinPath+leader.String(), nil)
 	return err
 }
 

@@ -120,19 +120,25 @@ func (t *Transport) isUnknownAfterRecovery(id member.ID) bool {
 	return t.options.Recovered && t.recipients.Load().peers[id] == nil && !t.self.removed(id)
 }
 
-// RejectFormerCluster wraps the handler of the peer port. On a recovered member, it rejects the requests with which
-// a new member of the former cluster could change anything, such as the certificates or the CA keys. A new member of
-// this cluster retries until this one lists it. Only the built-in CA identifies the sender of such a request.
-func (t *Transport) RejectFormerCluster(next http.Handler) http.Handler {
+// CheckParties wraps the handler of the peer port. For kvd's own endpoints, it makes sure that a request is between
+// members of one cluster, because the two sides of a split brain share their CA and may reuse each other's addresses.
+//
+// It rejects a request that is addressed to another member. On a recovered member, it also rejects changes by an unlisted
+// member, which retries if it belongs to this cluster. Only the built-in CA identifies the sender.
+func (t *Transport) CheckParties(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		mayChange := r.Method != http.MethodGet && strings.HasPrefix(r.URL.Path, "/kvd/") && r.URL.Path != SidePath
-		if mayChange {
-			if sender := t.directory.certified(r.TLS); sender != 0 && sender != t.options.Member && t.isUnknownAfterRecovery(sender) {
-				http.Error(w, errNotMember.Error(), http.StatusPreconditionFailed)
-				return
-			}
+		to := r.Header.Get(headerTo)
+		from := t.directory.certified(r.TLS)
+		switch {
+		case !strings.HasPrefix(r.URL.Path, "/kvd/") || r.URL.Path == SidePath:
+			next.ServeHTTP(w, r)
+		case to != "" && to != t.options.Member.String():
+			http.Error(w, "member "+t.options.Member.String()+" has this address now", http.StatusPreconditionFailed)
+		case r.Method != http.MethodGet && from != 0 && from != t.options.Member && t.isUnknownAfterRecovery(from):
+			http.Error(w, errNotMember.Error(), http.StatusPreconditionFailed)
+		default:
+			next.ServeHTTP(w, r)
 		}
-		next.ServeHTTP(w, r)
 	})
 }
 

@@ -451,9 +451,23 @@ func TestRecoveredMemberAcceptsNoChangesFromUnlistedCertificates(t *testing.T) {
 		request := httptest.NewRequest(c.method, c.path, nil)
 		request.TLS = &tls.ConnectionState{PeerCertificates: []*x509.Certificate{{}}}
 		response := httptest.NewRecorder()
-		a.RejectFormerCluster(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})).ServeHTTP(response, request)
+		a.CheckParties(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})).ServeHTTP(response, request)
 		if response.Code != c.want {
 			t.Errorf("%+v: got status %d", c, response.Code)
+		}
+	}
+}
+
+func TestRequestForAnotherMemberAtTheSameAddressIsRejected(t *testing.T) {
+	a := newMember(t, 0xa)
+	server := httptest.NewServer(a.CheckParties(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})))
+	defer server.Close()
+	for id, isAccepted := range map[member.ID]bool{0: true, 0xa: true, 0xb: false} {
+		to := member.Member{ID: id, PeerURLs: []string{server.URL}}
+		_, readErr := a.Client().Certificates(t.Context(), to, nil)
+		_, postErr := a.Client().PostCA(t.Context(), to, "keys", nil)
+		if (readErr == nil) != isAccepted || (postErr == nil) != isAccepted {
+			t.Errorf("the requests for member %s returned %v and %v", id, readErr, postErr)
 		}
 	}
 }
