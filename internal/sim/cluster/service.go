@@ -58,6 +58,9 @@ func (s *service) start() {
 	if !h.IsOn() {
 		return
 	}
+	if !s.wanted { // The cluster may have had no quorum without this member.
+		w.changed()
+	}
 	s.wanted = true
 	if s.isRunning() {
 		return
