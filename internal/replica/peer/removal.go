@@ -129,12 +129,13 @@ func (t *Transport) CheckParties(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		to := r.Header.Get(headerTo)
 		from := t.directory.certified(r.TLS)
+		isHarmless := r.Method == http.MethodGet && r.URL.Path != certificatesPath // A signer adopts the revocations there.
 		switch {
 		case !strings.HasPrefix(r.URL.Path, "/kvd/") || r.URL.Path == SidePath:
 			next.ServeHTTP(w, r)
 		case to != "" && to != t.options.Member.String():
 			http.Error(w, "member "+t.options.Member.String()+" has this address now", http.StatusPreconditionFailed)
-		case r.Method != http.MethodGet && from != 0 && from != t.options.Member && t.isUnknownAfterRecovery(from):
+		case !isHarmless && from != 0 && from != t.options.Member && t.isUnknownAfterRecovery(from):
 			http.Error(w, errNotMember.Error(), http.StatusPreconditionFailed)
 		default:
 			next.ServeHTTP(w, r)

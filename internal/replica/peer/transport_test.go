@@ -437,6 +437,7 @@ func TestRecoveredMemberAcceptsNoChangesFromUnlistedCertificates(t *testing.T) {
 	}{
 		{true, 0xc, http.MethodPut, certificatesPath, http.StatusPreconditionFailed},
 		{true, 0xc, http.MethodPost, "/kvd/authority/keys", http.StatusPreconditionFailed},
+		{true, 0xc, http.MethodGet, certificatesPath, http.StatusPreconditionFailed},
 		{true, 0xc, http.MethodPost, SidePath, http.StatusOK},
 		{true, 0xc, http.MethodGet, memberStatusPath, http.StatusOK},
 		{true, 0xa, http.MethodPut, certificatesPath, http.StatusOK},
