@@ -6,7 +6,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"kvd/internal/state/member"
 	"kvd/internal/systemd"
 )
 
@@ -35,8 +34,7 @@ const (
 type health struct {
 	*raftState
 	options   *Options
-	connected func() int                      // see Dependencies.Connected
-	linked    func(member.ID, time.Time) bool // see Dependencies.Linked
+	connected func() int // see Dependencies.Connected
 	logger    *slog.Logger
 
 	wal, database diskMonitor
@@ -60,7 +58,7 @@ type health struct {
 func newHealth(s *raftState, e *environment) *health {
 	o := &e.options
 	h := &health{
-		raftState: s, options: o, connected: e.deps.Connected, linked: e.deps.Linked, logger: e.logger,
+		raftState: s, options: o, connected: e.deps.Connected, logger: e.logger,
 		wal:      diskMonitor{interval: o.Heartbeat, hungAfter: walHungAfter * o.Election},
 		database: diskMonitor{interval: o.Heartbeat, hungAfter: databaseHungAfter * o.Election},
 		peers:    peerHealth{raftState: s, validFor: o.Election, received: map[uint64]receivedReport{}},
@@ -154,24 +152,7 @@ func (h *health) assess(p applierProgress) Condition {
 	if c.Resigned != "" {
 		h.peers.own |= reportResigned
 	}
-	if h.reachesQuorum() {
-		h.peers.own |= reportReachesQuorum
-	}
 	return c
-}
-
-// reachesQuorum reports whether this follower and the followers that it is connected to form a quorum.
-func (h *health) reachesQuorum() bool {
-	if h.linked == nil || h.core.Leading() {
-		return false
-	}
-	reached := 0
-	for _, id := range h.core.Voters() {
-		if id == h.core.self || id != h.core.leader && h.linked(member.ID(id), h.now.Add(-h.options.Election)) {
-			reached++
-		}
-	}
-	return reached >= h.core.Quorum()
 }
 
 // notReceiving reports whether the published condition has NotReceiving set. Once set, NotReceiving

@@ -13,18 +13,16 @@ import (
 // etcd and older versions of kvd ignore the field and send zero.
 //
 // A follower reports on itself. The leader reports the highest latency among the voters other than
-// the recipient. Bits 0 to 6 are the flags below, bit 7 is reserved, and the remaining bits
-// are the WAL latency in microseconds.
+// the recipient. Bits 0 to 4 are the flags below, bits 5 to 7 are reserved (kvd 1.11 uses bit 5), and the
+// remaining bits are the WAL latency in microseconds.
 type healthReport uint64
 
 const (
-	reportKnown         healthReport = 1 << iota // set in every report
-	reportStalled                                // the member is not applying entries or not committing to its database
-	reportResigned                               // the member resigned within resignedFor
-	_                                            // reserved, because kvd 1.11 assigns a meaning to it
-	reportBehind                                 // from the leader: the recipient has not acknowledged all committed entries
-	_                                            // reserved, because kvd 1.11 assigns a meaning to it
-	reportReachesQuorum                          // the follower is connected to enough other followers to be elected
+	reportKnown    healthReport = 1 << iota // set in every report
+	reportStalled                           // the member is not applying entries or not committing to its database
+	reportResigned                          // the member resigned within resignedFor
+	_                                       // reserved, because kvd 1.11 assigns a meaning to it
+	reportBehind                            // from the leader: the recipient has not acknowledged all committed entries
 
 	reportFlagBits = 8
 )

@@ -117,38 +117,6 @@ func TestHungLeaderResignsIfQuorumCanElectSuccessor(t *testing.T) {
 	}
 }
 
-func TestHungLeaderResignsToAFollowerThatReachesTheOtherVoter(t *testing.T) {
-	for _, isReached := range []bool{true, false} {
-		synctest.Test(t, func(t *testing.T) {
-			var down atomic.Uint64
-			c := startStallable(t, 3, defaultTimeouts, func(h *testMember) {
-				h.linked = func(id member.ID, _ time.Time) bool { return uint64(id) != down.Load() }
-			})
-			leader, far := leaderOf(t, c.members)
-			near := others(c.members, leader, far)[0]
-			if !isReached {
-				down.Store(far.deps.Member)
-			}
-			c.board.drop(func(m *raftpb.Message) bool {
-				involves := func(r *runningMember) bool { return m.GetFrom() == r.deps.Member || m.GetTo() == r.deps.Member }
-				return involves(far) && (involves(leader) || !isReached)
-			})
-			leader.mustPut("before", "v")
-			c.wal[leader.deps.Member].Store(true)
-			go near.put("during", "v")
-			if isReached {
-				testkit.Within(t, 4*time.Second, "the follower leads", func() bool { return near.Status().Leading() })
-				near.mustPut("after", "v")
-				return
-			}
-			time.Sleep(10 * time.Second)
-			if !leader.Status().Leading() {
-				t.Error("the leader has resigned, although no successor can be elected")
-			}
-		})
-	}
-}
-
 // Every change of leader restarts the leases, so they would never expire.
 func TestLeadershipDoesNotRotateAmongMembersThatStallInTurn(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

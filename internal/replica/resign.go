@@ -48,12 +48,12 @@ type resignation struct {
 // snapshot that the quorum depends on is not interrupted.
 //
 // If the leader's own disk or applier is stuck, it cannot send a snapshot either, and any successor
-// is better. The quorum then only has to elect the successor, for which a working WAL suffices. It may
-// include voters that only the successor reaches.
-func (r *resignation) successor(reason ResignReason, maxLatency time.Duration) uint64 {
+// is better. The quorum then only has to elect the successor, for which a working WAL suffices.
+func (r *resignation) successor(reason ResignReason, maxLatency time.Duration) (best uint64) {
 	stuck := reason == ResignHungDisk || reason == ResignApplyStalled
 	var backers int
-	var candidates []candidate
+	var bestMatch uint64
+	var bestReport healthReport
 	r.core.Progress(func(id, match uint64) {
 		report, responds := r.peers.of(id)
 		// etcd reports no latency. It may replace a leader that is stuck, but not one that is slow.
@@ -65,33 +65,19 @@ func (r *resignation) successor(reason ResignReason, maxLatency time.Duration) u
 		if eligible || stuck && votes {
 			backers++
 		}
-		if eligible && (stuck || !report.has(reportResigned)) {
-			candidates = append(candidates, candidate{id, match, report})
+		if !eligible || !stuck && report.has(reportResigned) {
+			return
+		}
+		if match > bestMatch || match == bestMatch && report < bestReport {
+			best = id
+			bestMatch = match
+			bestReport = report
 		}
 	})
-	var best candidate
-	for _, c := range candidates {
-		isBacked := backers >= r.core.Quorum() || stuck && c.report.has(reportReachesQuorum) && r.hasSilentVoter()
-		if isBacked && (c.match > best.match || c.match == best.match && c.report < best.report) {
-			best = c
-		}
+	if backers < r.core.Quorum() {
+		return 0
 	}
-	return best.id
-}
-
-// A candidate is a voter that could take over.
-type candidate struct {
-	id, match uint64
-	report    healthReport
-}
-
-// hasSilentVoter reports whether a voter does not respond to this leader. Otherwise the leader knows all of
-// their disks, and a follower's connections add nothing.
-func (r *resignation) hasSilentVoter() bool {
-	return slices.ContainsFunc(r.core.Voters(), func(id uint64) bool {
-		_, responds := r.peers.of(id)
-		return !responds
-	})
+	return best
 }
 
 // tick transfers leadership to the successor, which is zero if the leader must stay. The rule must

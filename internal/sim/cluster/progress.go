@@ -36,9 +36,9 @@ func (w *world) monitor() {
 
 func (w *world) checkProgress(h *history, leaderSeen time.Duration) {
 	since := func(at time.Duration) time.Duration { return w.now() - max(at, w.lastChange) }
-	limit := writeLimit + w.transferTime()
 	voters := filter(w.hosts, h.isVoter)
 	healthy := w.connectedQuorum(h, filter(voters, (*host).isAvailable))
+	limit := writeLimit + w.transferTime() + w.watchdogDelay(h, healthy)
 	if healthy != nil {
 		w.count(plan.CheckedProgress)
 	}
@@ -50,7 +50,7 @@ func (w *world) checkProgress(h *history, leaderSeen time.Duration) {
 	electors := w.connectedQuorum(h, filter(voters, (*host).canVote))
 	canLead := slices.ContainsFunc(electors, (*host).isAvailable)
 	allServing := len(filter(electors, (*host).isServing)) == len(electors)
-	if canLead && allServing && since(max(leaderSeen, h.lastWrite)) > electionLimit {
+	if canLead && allServing && since(max(leaderSeen, h.lastWrite)) > electionLimit+w.watchdogDelay(h, electors) {
 		w.failf(plan.NoLeader, "%v are a connected quorum that can vote, but have had no leader for %v",
 			electors, electionLimit)
 	}
@@ -60,6 +60,22 @@ func (w *world) checkProgress(h *history, leaderSeen time.Duration) {
 			w.harm(plan.MemberCutOff)
 		}
 	}
+}
+
+// watchdogDelay returns for how long a leader may keep a quorum from replacing it. A leader with a hung disk
+// resigns only to a quorum that it reaches, and otherwise stays until its watchdog acts.
+func (w *world) watchdogDelay(h *history, quorum []*host) time.Duration {
+	leader := h.leader()
+	if leader == nil || !slices.ContainsFunc(quorum, func(v *host) bool { return v != leader && !w.canCommunicate(leader, v) }) {
+		return 0
+	}
+	isHeard := slices.ContainsFunc(quorum, func(v *host) bool { return w.canCommunicate(leader, v) })
+	for _, disk := range leader.Disks {
+		if disk.Hung > 0 && isHeard {
+			return watchdogTimeout
+		}
+	}
+	return 0
 }
 
 // transferTime returns the time that is allowed for snapshots and large entries.
