@@ -16,6 +16,9 @@ func TestLatestRevisionComesFromTheNewestRestorableGeneration(t *testing.T) {
 	if got := LatestRevision(h); got != 7 {
 		t.Errorf("the backup ends at revision %d, want 7", got)
 	}
+	if got := LatestRevision(&backup.History{Generations: []backup.Generation{endingAt(0)}}); got != 1 {
+		t.Errorf("a backup without keys ends at revision %d, want 1; 0 would skip the search for newer data", got)
+	}
 	h.Generations[2].Snapshots[0].Time = time.Now()
 	if got := LatestRevision(h); got != 20 {
 		t.Errorf("with an earlier generation that has continued, the backup ends at revision %d, want 20", got)

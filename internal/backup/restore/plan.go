@@ -82,6 +82,9 @@ func planWithRelist(ctx context.Context, h *backup.History, g *backup.Generation
 	}
 }
 
+// firstRevision is the revision of an empty keyspace. Its snapshot is stored as revision 0, because it has no key.
+const firstRevision = 1
+
 // planIn returns a plan within one generation, or nil if the generation does not cover goal.
 func planIn(ctx context.Context, h *backup.History, g *backup.Generation, goal backup.PointInTime) (_ *Plan, err error) {
 	if len(g.Snapshots) > 0 && (goal.Index == 0 || g.Name == goal.Generation) {
@@ -99,7 +102,7 @@ func planIn(ctx context.Context, h *backup.History, g *backup.Generation, goal b
 		}
 		p.Index = goal.Index
 	case goal.Revision != 0:
-		if goal.Revision < g.Snapshots[0].Revision || goal.Revision > end.Revision {
+		if goal.Revision < g.Snapshots[0].Revision || goal.Revision > max(end.Revision, firstRevision) {
 			return nil, nil //nolint:nilnil // documented result
 		}
 		p.Revision = goal.Revision

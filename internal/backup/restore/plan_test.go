@@ -70,6 +70,14 @@ func TestPlanFindsPointsInTimeDespiteClockJumps(t *testing.T) {
 }
 
 // A time before the first snapshot is found if the clock was later set back to it.
+func TestPlanFindsTheFirstRevisionInASnapshotWithoutKeys(t *testing.T) {
+	p := backuptest.NewBuilder(t)
+	p.AddSnapshot("000001-00000000", 10, 0, backuptest.Minute(0))
+	if got, err := p.Plan(backup.PointInTime{Revision: 1}); err != nil || got.Snapshot.Last != 10 {
+		t.Errorf("got %+v, %v", got, err)
+	}
+}
+
 func TestPlanFindsATimeToWhichTheClockWasSetBack(t *testing.T) {
 	const one = "000001-00000000"
 	p := backuptest.NewBuilder(t)
