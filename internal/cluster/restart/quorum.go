@@ -169,6 +169,7 @@ func (c *Coordinator) Members(ctx context.Context) (states []rolling.Member) {
 		state.ID = uint64(m.ID)
 		state.Name = m.Label()
 		state.Leader = m.ID == s.Leader
+		state.AbsentRoles = nil // They are only for other members.
 		states = append(states, state)
 	}
 	return states
@@ -181,8 +182,13 @@ func (c *Coordinator) State(ctx context.Context) rolling.Member {
 	if c.Role != nil {
 		s.Role = c.Role()
 	}
-	for _, m := range c.Surveyor.View().Members.Without(c.Surveyor.Self).Where(survey.Member.IsUp) {
-		s.Connected = append(s.Connected, uint64(m.ID))
+	s.AbsentRoles = map[uint64]*rolling.Role{}
+	for _, m := range c.Surveyor.View().Members.Without(c.Surveyor.Self) {
+		if m.IsUp() {
+			s.Connected = append(s.Connected, uint64(m.ID))
+		} else if m.RoleKnown {
+			s.AbsentRoles[uint64(m.ID)] = m.Role
+		}
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()

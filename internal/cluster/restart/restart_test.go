@@ -306,6 +306,20 @@ func TestNoMemberRestartsWhileOneOfThreeIsDown(t *testing.T) {
 	})
 }
 
+func TestMemberLearnsTheRoleOfAnAbsentMemberFromAnother(t *testing.T) {
+	withCluster(t, 3, func(t *testing.T, c *cluster) {
+		absent := c.nodes[2].current().Surveyor.Self
+		c.nodes[2].powerOff()
+		c.nodes[1].current().Surveyor.AssumeRole(absent, &rolling.Role{Priority: 7})
+		surveyor := c.nodes[0].current().Surveyor
+		for _, s := range []survey.Cluster{surveyor.Ask(t.Context(), surveyor.View()), surveyor.View()} {
+			if m, _ := s.Members.Find(absent); !m.RoleKnown || m.Role == nil || m.Role.Priority != 7 {
+				t.Errorf("got %+v", m)
+			}
+		}
+	})
+}
+
 func TestNoMemberRestartsWhileTheDiskOfOneOfThreeHangs(t *testing.T) {
 	withCluster(t, 3, func(t *testing.T, c *cluster) {
 		c.with(func() { c.nodes[2].walHung = 3 * time.Second })

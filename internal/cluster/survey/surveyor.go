@@ -123,7 +123,8 @@ func (s *Surveyor) Confirm(ctx context.Context) Cluster {
 }
 
 // Ask completes a survey with the state of each member that is Up, including the local one. A member
-// that does not respond is Unknown if any member is connected to it, and Down otherwise.
+// that does not respond is Unknown if any member is connected to it, and Down otherwise. If its role is
+// unknown, Ask takes it from a member that knows it.
 func (s *Surveyor) Ask(ctx context.Context, c Cluster) Cluster {
 	ctx, cancel := context.WithTimeout(ctx, RequestTimeout)
 	defer cancel()
@@ -140,6 +141,13 @@ func (s *Surveyor) Ask(ctx context.Context, c Cluster) Cluster {
 		reaches := func(other Member) bool { return slices.Contains(other.RestartState.Connected, uint64(m.ID)) }
 		if m.IsDown() && c.Members.Any(reaches) {
 			m.Presence = Unknown
+		}
+		for _, other := range c.Members {
+			if role, isKnown := other.RestartState.AbsentRoles[uint64(m.ID)]; isKnown && m.IsDown() && !m.RoleKnown {
+				m.Role = role
+				m.RoleKnown = true
+				s.AssumeRole(m.ID, role)
+			}
 		}
 	}
 	c.readConditions(s.Replica.View()) // The requests may have taken a while.
