@@ -160,7 +160,13 @@ func (o *operator) checkSplit() {
 
 // areReported reports whether doctor mentions a split on each side of a recovery. A restore creates a
 // cluster with another ID, which only a cluster that lists one of its hosts as a member can report.
+//
+// With the built-in CA, the sides cannot authenticate each other if the recovered host has a new address.
 func (o *operator) areReported(working []*history) bool {
+	hasMoved := func(h *history) bool { return h.survivor != nil && !slices.Equal(h.survivor.Addresses, h.certified) }
+	if o.setup.BuiltInCA && slices.ContainsFunc(working, hasMoved) {
+		return true
+	}
 	for _, h := range working {
 		mustReport := slices.ContainsFunc(working, func(other *history) bool {
 			return other != h && (other.cluster == h.cluster || slices.ContainsFunc(other.serving(), h.listsHost))
