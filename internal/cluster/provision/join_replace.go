@@ -86,6 +86,8 @@ func (j *join) whyUnusable(ctx context.Context, p *pki.Preview, sameCA bool) str
 		return "it has a CORRUPT alarm"
 	case p.MemberState == pki.MemberActive && j.wasRecoveredSeparately(ctx, p):
 		return "it was recovered as a separate cluster, whose writes are not copied"
+	case p.MemberState == pki.MemberActive && j.hasMoved() && j.hasEmptyWAL():
+		return "its address changed before it had received the cluster's data"
 	case p.MemberState == pki.MemberActive:
 		return j.whyDamaged(ctx)
 	case !j.isSuperseded(ctx, p, sameCA):
@@ -94,6 +96,13 @@ func (j *join) whyUnusable(ctx context.Context, p *pki.Preview, sameCA bool) str
 		return fmt.Sprintf("member %s has been removed from the cluster", j.data.member)
 	}
 	return "it belongs to the cluster from before a recovery or restore"
+}
+
+// hasEmptyWAL reports whether the local member has received nothing from its cluster. It then cannot publish a
+// new address, and the leader keeps sending the data to the old one.
+func (j *join) hasEmptyWAL() bool {
+	end, err := logEnd(j.data.layout.Paths())
+	return err == nil && end.Index == 0
 }
 
 // wasRecoveredSeparately reports whether the local member, which the token's cluster still lists, has
