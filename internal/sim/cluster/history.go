@@ -131,9 +131,11 @@ func (h *history) recordDurable(id member.ID, entry *raftpb.Entry) {
 	}
 }
 
-// knownQuorum returns the quorum, or 1 while a change of the membership has not been reported.
+// knownQuorum returns the quorum, or 1 while a change of the membership has not been reported, or the
+// leader has not applied it. Until it has, it commits with the former voters.
 func (h *history) knownQuorum() int {
-	if h.membersIndex < h.reconfiguredIndex {
+	leader := h.leader()
+	if h.membersIndex < h.reconfiguredIndex || leader != nil && leader.status.applied < h.reconfiguredIndex {
 		return 1
 	}
 	return h.quorum()
