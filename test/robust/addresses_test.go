@@ -317,6 +317,7 @@ func TestRecoverMovesAStaticMemberOnlyToANewAddressOnItsInterface(t *testing.T) 
 	oracle.IP(t, host.Name, "address", "add", "10.78.0.50/24", "dev", "eth0") // a floating IP
 	h.Launch()
 	h.awaitFile("member/kvd/address.json", "10.78.0.50")
+	h.WaitLog("ready to serve client requests") // The address is recorded before the WAL exists.
 	h.Kill()
 	oracle.IP(t, host.Name, "address", "del", host.Address+"/24", "dev", "eth0")
 	oracle.IP(t, host.Name, "link", "add", "lan0", "type", "veth", "peer", "name", "lan1")
