@@ -1,6 +1,7 @@
 package robust
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -8,9 +9,10 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync"
 	"syscall"
 	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
@@ -115,7 +117,6 @@ func failingDisk(t *testing.T) disk {
 // written to it waits.
 func TestLeaderWhoseDiskStallsStepsDown(t *testing.T) {
 	t.Parallel()
-	testkit.Need(t, "util-linux", "fsfreeze")
 	dir, _ := loopDisk(t)
 	c := newCluster(t, oracle.ClusterOptions{Size: 3, Member: func(i int, o *oracle.Options) {
 		if i == 0 {
@@ -126,9 +127,7 @@ func TestLeaderWhoseDiskStallsStepsDown(t *testing.T) {
 	for range rounds(t) {
 		l.waitWrites(0, 1, 2)
 		c.lead(0)
-		testkit.Output(t, "fsfreeze", "-f", dir)
-		thaw := sync.OnceFunc(func() { testkit.Output(t, "fsfreeze", "-u", dir) })
-		t.Cleanup(thaw) // a process that waits for it cannot even be killed
+		thaw := freezeFileSystem(t, dir)
 		l.waitWrites(1, 2)
 		c.AgreedLeader(1, 2)
 		l.runFor(2 * election)
@@ -136,6 +135,54 @@ func TestLeaderWhoseDiskStallsStepsDown(t *testing.T) {
 	}
 	l.waitWrites(0, 1, 2)
 	l.finish()
+}
+
+// A leader with a hung disk that reaches only one of its two followers behaves differently in kvd and in etcd.
+// docs/reference/compatibility.md states the difference under "Differences in leadership".
+func TestHungLeaderThatReachesOneFollower(t *testing.T) {
+	t.Parallel()
+	const leader, near, far = 0, 1, 2
+	kill := func(c *cluster) { c.Kill(far) }
+	cutOff := func(c *cluster) { c.Net.Cut([2]int{leader, far}, [2]int{far, leader}) }
+	for name, test := range map[string]struct {
+		bin           oracle.Binary
+		loseFollower  func(*cluster)
+		reads, writes bool
+	}{
+		"kvd, follower killed":   {oracle.Kvd(t), kill, true, false},
+		"etcd, follower killed":  {oracle.Etcd(t), kill, false, false},
+		"kvd, follower cut off":  {oracle.Kvd(t), cutOff, true, false},
+		"etcd, follower cut off": {oracle.Etcd(t), cutOff, true, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			dir, _ := loopDisk(t)
+			onLoopDisk := func(i int, o *oracle.Options) {
+				if i == leader {
+					o.DataDir = filepath.Join(dir, "data")
+				}
+			}
+			c := newClusterOf(t, test.bin, oracle.ClusterOptions{Size: 3, Net: oracle.NewNetworkOf(t, 3), Member: onLoopDisk})
+			c.lead(leader)
+			kv := pb.NewKVClient(c.Dial(near))
+			write := func(ctx context.Context) error { return errOf(kv.Put(ctx, &pb.PutRequest{Key: []byte("k")})) }
+			read := func(ctx context.Context) error { return errOf(kv.Range(ctx, &pb.RangeRequest{Key: []byte("k")})) }
+			check := func(what string, request func(context.Context) error, isServed bool) {
+				if isServed {
+					testkit.Retry(t, what+" succeeds", request)
+				} else if testkit.RetryFor(6*election, request) == nil {
+					t.Fatalf("%s has succeeded", what)
+				}
+			}
+
+			test.loseFollower(c)
+			thaw := freezeFileSystem(t, dir)
+			check("a write", write, test.writes)
+			check("a linearizable read", read, test.reads)
+			thaw()
+			check("a write after the disk has recovered", write, true)
+		})
+	}
 }
 
 // loopDisk mounts an ext4 whose image lies in a small file system of its own.
