@@ -2,7 +2,9 @@ package provision
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -11,11 +13,15 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
 	"kvd/internal/daemon"
+	"kvd/internal/pki"
+	"kvd/internal/replica/bootstrap"
 	"kvd/internal/state/member"
+	"kvd/internal/storage/wal"
 	"kvd/internal/testkit"
 	"kvd/internal/testkit/fakeetcd"
 )
@@ -142,4 +148,38 @@ func TestMemberChangesInterfaceOnlyOnRequest(t *testing.T) {
 	}
 	o.Address = "192.0.2.1"
 	testkit.Must(t, o.findAddress(nil, false))
+}
+
+func TestJoinReplacesMovedMemberOnlyIfItHasNoEntries(t *testing.T) {
+	for name, c := range map[string]struct {
+		address  string
+		entries  []*raftpb.Entry
+		replaced bool
+	}{
+		"moved, without entries":   {"10.0.1.3", nil, true},
+		"moved, with an entry":     {"10.0.1.3", []*raftpb.Entry{{Term: new(uint64(1)), Index: new(uint64(1))}}, false},
+		"unmoved, without entries": {"10.0.0.3", nil, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			dir := t.TempDir()
+			paths := (&bootstrap.Options{DataDir: dir}).Paths()
+			testkit.Must(t, os.MkdirAll(filepath.Dir(paths.Log), 0o700))
+			log := testkit.Value(wal.Create(paths.Log, wal.Identity{Member: 3, Cluster: 1}, wal.Options{SegmentBytes: 64 << 10}))(t)
+			testkit.Must(t, errors.Join(log.Append(nil, c.entries, true), log.Close()))
+			file := filepath.Join(t.TempDir(), "kvd.toml")
+			testkit.Must(t, os.WriteFile(file, fmt.Appendf(nil, `data-dir = "%s"
+				local-socket = "%[1]s/kvd.sock"
+				initial-advertise-peer-urls = "https://10.0.0.3:2380"
+				peer-cert-file = "%[1]s/tls/peer.crt"
+				peer-key-file = "%[1]s/tls/member.key"`, dir), 0o600))
+			s, err := inspect(&Options{Address: c.address, ConfigFile: file, NoStart: true}, &fakeConsole{})
+			defer s.data.close()
+			testkit.Must(t, err)
+
+			reason := (&join{setup: s}).whyUnusable(t.Context(), &pki.Preview{MemberState: pki.MemberActive}, true)
+			if strings.Contains(reason, "its address changed") != c.replaced {
+				t.Errorf("the reason for a replacement is %q", reason)
+			}
+		})
+	}
 }
