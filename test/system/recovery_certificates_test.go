@@ -1,6 +1,58 @@
 package system
 
-import "slices"
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"kvd/internal/testkit"
+)
+
+// TestExpiredCertificateFilesAreReplacedAsDocumented follows "Certificate errors" in a cluster that has certificates from
+// the operator's CA. The members regain quorum without a restart.
+func TestExpiredCertificateFilesAreReplacedAsDocumented(t *testing.T) {
+	t.Parallel()
+	needHosts(t)
+	testkit.Nightly(t)
+	const (
+		newKey = "openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes "
+		files  = `cert-file = "/etc/kvd/member.crt"
+key-file = "/etc/kvd/member.key"
+trusted-ca-file = "/etc/kvd/ca.crt"
+peer-cert-file = "/etc/kvd/member.crt"
+peer-key-file = "/etc/kvd/member.key"
+peer-trusted-ca-file = "/etc/kvd/ca.crt"
+`
+		kvctl = "kvctl --cacert=/etc/kvd/ca.crt --cert=/etc/kvd/member.crt --key=/etc/kvd/member.key --endpoints=https://10.0.0.1:2379 "
+	)
+	s := newSite(t, readRunbook(t), staticConfig, false)
+	issue := func(days int) {
+		for _, h := range s.hosts {
+			h.run(fmt.Sprintf(`%s -subj /CN=%s -addext subjectAltName=IP:%s -keyout new.key -out new.csr &&
+				openssl x509 -req -in new.csr -copy_extensions copy -CA /mnt/backup/ca.crt -CAkey /mnt/backup/ca.key -days %d -out new.crt &&
+				install -o kvd -m 600 new.key /etc/kvd/member.key && install new.crt /etc/kvd/member.crt`, newKey, h.name, h.address(), days))
+		}
+	}
+	s.hosts[0].run(newKey + "-x509 -subj /CN=ca -keyout /mnt/backup/ca.key -out /mnt/backup/ca.crt")
+	for i, h := range s.hosts {
+		withTLS := strings.NewReplacer("$N", fmt.Sprint(i+1), "http://10.78.0.", "https://10.0.0.")
+		h.write("/etc/kvd/kvd.toml", withTLS.Replace(plainConfig)+files)
+		h.run("install /mnt/backup/ca.crt /etc/kvd/")
+	}
+	issue(90)
+	s.hosts.run("systemctl start --no-block kvd")
+	s.hosts[0].waitFor(kvctl+"put greeting hello", "OK")
+
+	s.hosts.run("systemctl stop kvd")
+	issue(-1)
+	s.hosts[1:].run("systemctl start --no-block kvd")
+	s.hosts[0].startAndSee("certificate has expired")
+
+	issue(90)
+	s.hosts[0].waitFor(kvctl+"status", "healthy: 3 of 3 voters are up")
+	s.hosts[0].expect(kvctl+"get greeting", "hello")
+}
 
 // signers returns the hosts that have the CA keys, once there are several.
 func (s *site) signers() hostGroup {
@@ -30,6 +82,19 @@ func (s *site) expireCertificates() {
 	for _, h := range s.hosts {
 		h.waitFor(expiresWithin+"3600", "will not expire")
 	}
+}
+
+// expireClientCertificate lets an application's certificate expire, renews it with the command that issued it, and
+// starts the application again.
+func (s *site) expireClientCertificate() {
+	const issue = "kvctl client-certificate expiring --role=root --dir=expiring"
+	signer := s.signers()[0]
+	signer.run(issue + " --ttl=1s")
+	signer.waitFor(readAs("expiring", "expiring"), "expired")
+	signer.waitFor("kvctl doctor", "the certificate that user expiring presents")
+	signer.run(issue)
+	signer.expect(readAs("expiring", "expiring"), "kept")
+	signer.run("systemd-run --same-dir " + strings.Replace(readAs("expiring", "expiring"), "get", "watch", 1))
 }
 
 // loseSignersCertificates deletes the tls directory of every signer. The third host keeps running.

@@ -84,6 +84,7 @@ func proseWithBuiltInCA(s *site) {
 	s.repair("keys are copied from the other side of a split", s.mirrorSplit) // Afterward, a restore may ask which generation to use.
 	s.repair("only a db file is intact", s.restoreDatabaseFile)
 	s.repair("all hosts have lost their certificates", s.loseAllCertificates)
+	s.repair("a client certificate has expired", s.expireClientCertificate) // Its client stays connected.
 }
 
 func proseWithStaticConfig(s *site) {
