@@ -79,9 +79,8 @@ func (r *replacer) track(o *observation, vacancy survey.Vacancy) {
 // passiveLeader is a follower's decision while a voter is missing and there are spares. It reports a
 // leader that will not use them, because it does not run autopilot.
 func passiveLeader(o *observation) decision {
-	runsAutopilot := func(m survey.Member) bool { return m.Role != nil && m.Role.Autopilot }
 	leader := o.leader()
-	if !leader.IsUp() || runsAutopilot(leader) {
+	if !leader.IsUp() || leader.RunsAutopilot() {
 		return decision{}
 	}
 	cause := "has autopilot disabled"
@@ -89,7 +88,7 @@ func passiveLeader(o *observation) decision {
 	if leader.IsLegacy() {
 		cause = "runs etcd or an older kvd"
 	}
-	if able := o.Members.Voters().Where(runsAutopilot).Where(survey.Member.IsReady); len(able) > 0 {
+	if able := o.Members.Voters().Where(survey.Member.RunsAutopilot).Where(survey.Member.IsReady); len(able) > 0 {
 		volunteer = able[0].ID.String()
 	}
 	return holdf(notice.Blocked, `a voter is missing, but the leader %s %s; run "kvctl move-leader %s"`, leader.Label(), cause, volunteer)

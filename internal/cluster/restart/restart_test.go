@@ -306,18 +306,40 @@ func TestNoMemberRestartsWhileOneOfThreeIsDown(t *testing.T) {
 	})
 }
 
-func TestMemberLearnsTheRoleOfAnAbsentMemberFromAnother(t *testing.T) {
-	withCluster(t, 3, func(t *testing.T, c *cluster) {
-		absent := c.nodes[2].current().Surveyor.Self
-		c.nodes[2].powerOff()
-		c.nodes[1].current().Surveyor.AssumeRole(absent, &rolling.Role{Priority: 7})
-		surveyor := c.nodes[0].current().Surveyor
-		for _, s := range []survey.Cluster{surveyor.Ask(t.Context(), surveyor.View()), surveyor.View()} {
-			if m, _ := s.Members.Find(absent); !m.RoleKnown || m.Role == nil || m.Role.Priority != 7 {
-				t.Errorf("got %+v", m)
-			}
-		}
-	})
+func TestMemberLearnsTheRoleOfAnAbsentMemberFromTheOthers(t *testing.T) {
+	const unknown, tieBreaker, ordinary = -1, 0, 7
+	for name, test := range map[string]struct {
+		known     [3]int // the priority that the observer and two other members remember
+		autopilot bool
+		want      int
+	}{
+		"the observer is new":          {[3]int{unknown, ordinary, unknown}, true, ordinary},
+		"the observer missed a change": {[3]int{ordinary, ordinary, tieBreaker}, true, tieBreaker},
+		"the first witness missed it":  {[3]int{unknown, ordinary, tieBreaker}, true, tieBreaker},
+		"the second witness missed it": {[3]int{unknown, tieBreaker, ordinary}, true, tieBreaker},
+		"both witnesses missed it":     {[3]int{tieBreaker, ordinary, ordinary}, true, tieBreaker},
+		"no witness runs autopilot":    {[3]int{unknown, ordinary, ordinary}, false, unknown},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withCluster(t, 4, func(t *testing.T, c *cluster) {
+				absent := c.nodes[3].current().Surveyor.Self
+				c.nodes[3].powerOff()
+				for i, priority := range test.known {
+					c.nodes[i].current().Role = func() *rolling.Role { return &rolling.Role{Autopilot: test.autopilot} }
+					if priority != unknown {
+						c.nodes[i].current().Surveyor.AssumeRole(absent, &rolling.Role{Priority: uint(priority)})
+					}
+				}
+				surveyor := c.nodes[0].current().Surveyor
+				for _, s := range []survey.Cluster{surveyor.Ask(t.Context(), surveyor.View()), surveyor.View()} {
+					m, _ := s.Members.Find(absent)
+					if m.RoleKnown != (test.want != unknown) || m.RoleKnown && int(m.Priority()) != test.want {
+						t.Errorf("got %+v with the role %+v", m, m.Role)
+					}
+				}
+			})
+		})
+	}
 }
 
 func TestNoMemberRestartsWhileTheDiskOfOneOfThreeHangs(t *testing.T) {

@@ -131,6 +131,9 @@ func (m Member) IsLegacy() bool { return m.RoleKnown && m.Role == nil }
 // IsSpare reports whether the member is a learner that waits for autopilot to promote it.
 func (m Member) IsSpare() bool { return m.Learner && m.Role != nil && m.Role.Spare }
 
+// RunsAutopilot reports whether the member is known to have autopilot enabled.
+func (m Member) RunsAutopilot() bool { return m.Role != nil && m.Role.Autopilot }
+
 // IsTieBreaker reports whether the member is known to have the leader priority 0.
 func (m Member) IsTieBreaker() bool { return m.Priority() == 0 }
 

@@ -123,8 +123,7 @@ func (s *Surveyor) Confirm(ctx context.Context) Cluster {
 }
 
 // Ask completes a survey with the state of each member that is Up, including the local one. A member
-// that does not respond is Unknown if any member is connected to it, and Down otherwise. If its role is
-// unknown, Ask takes it from a member that knows it.
+// that does not respond is Unknown if any member is connected to it, and Down otherwise.
 func (s *Surveyor) Ask(ctx context.Context, c Cluster) Cluster {
 	ctx, cancel := context.WithTimeout(ctx, RequestTimeout)
 	defer cancel()
@@ -142,16 +141,27 @@ func (s *Surveyor) Ask(ctx context.Context, c Cluster) Cluster {
 		if m.IsDown() && c.Members.Any(reaches) {
 			m.Presence = Unknown
 		}
-		for _, other := range c.Members {
-			if role, isKnown := other.RestartState.AbsentRoles[uint64(m.ID)]; isKnown && m.IsDown() && !m.RoleKnown {
-				m.Role = role
-				m.RoleKnown = true
-				s.AssumeRole(m.ID, role)
-			}
+		if m.IsDown() {
+			s.adoptRole(m, c.Members)
 		}
 	}
 	c.readConditions(s.Replica.View()) // The requests may have taken a while.
 	return c
+}
+
+// adoptRole completes the role of a member that is down with what the others know. Any member may have missed a
+// change of that role, so if they disagree, the member counts as a tie-breaker, which fewer spares can replace.
+// Only members with autopilot keep their knowledge up to date.
+func (s *Surveyor) adoptRole(absent *Member, all Members) {
+	for _, witness := range all.Where(Member.RunsAutopilot) {
+		role, isKnown := witness.RestartState.AbsentRoles[uint64(absent.ID)]
+		isStricter := Member{Role: role}.IsTieBreaker() && !absent.IsTieBreaker()
+		if isKnown && (!absent.RoleKnown || isStricter) {
+			absent.Role = role
+			absent.RoleKnown = true
+			s.AssumeRole(absent.ID, role)
+		}
+	}
 }
 
 // AskOne is like Ask for a single member.

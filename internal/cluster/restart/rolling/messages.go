@@ -49,7 +49,7 @@ type Member struct {
 	// Role is nil if the member does not respond, or runs etcd or a kvd older than 1.10.
 	Role *Role `json:"role,omitempty"`
 	// AbsentRoles holds the last known Role of the members that this member is not connected to. A member
-	// that has joined since has no other way to learn them.
+	// that has joined since, or was down when they last reported, has no other way to learn them.
 	AbsentRoles map[uint64]*Role `json:"absent_roles,omitempty"`
 }
 
