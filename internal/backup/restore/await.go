@@ -29,7 +29,7 @@ func LatestRevision(h *backup.History) (revision int64) {
 	for _, g := range h.Generations {
 		span, restorable := g.Span()
 		if restorable && (revision == 0 || span.To.After(newest.From) && span.ToRevision > revision) {
-			newest, revision = span, max(span.ToRevision, firstRevision)
+			newest, revision = span, max(span.ToRevision, FirstRevision)
 		}
 	}
 	return revision

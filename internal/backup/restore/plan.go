@@ -82,8 +82,8 @@ func planWithRelist(ctx context.Context, h *backup.History, g *backup.Generation
 	}
 }
 
-// firstRevision is the revision of an empty keyspace. Its snapshot is stored as revision 0, because it has no key.
-const firstRevision = 1
+// FirstRevision is the revision of an empty keyspace. Its snapshot is stored as revision 0, because it has no key.
+const FirstRevision = 1
 
 // planIn returns a plan within one generation, or nil if the generation does not cover goal.
 func planIn(ctx context.Context, h *backup.History, g *backup.Generation, goal backup.PointInTime) (_ *Plan, err error) {
@@ -102,7 +102,7 @@ func planIn(ctx context.Context, h *backup.History, g *backup.Generation, goal b
 		}
 		p.Index = goal.Index
 	case goal.Revision != 0:
-		if goal.Revision < g.Snapshots[0].Revision || goal.Revision > max(end.Revision, firstRevision) {
+		if goal.Revision < g.Snapshots[0].Revision || goal.Revision > max(end.Revision, FirstRevision) {
 			return nil, nil //nolint:nilnil // documented result
 		}
 		p.Revision = goal.Revision

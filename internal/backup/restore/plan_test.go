@@ -69,7 +69,6 @@ func TestPlanFindsPointsInTimeDespiteClockJumps(t *testing.T) {
 	}
 }
 
-// A time before the first snapshot is found if the clock was later set back to it.
 func TestPlanFindsTheFirstRevisionInASnapshotWithoutKeys(t *testing.T) {
 	p := backuptest.NewBuilder(t)
 	p.AddSnapshot("000001-00000000", 10, 0, backuptest.Minute(0))
@@ -78,6 +77,7 @@ func TestPlanFindsTheFirstRevisionInASnapshotWithoutKeys(t *testing.T) {
 	}
 }
 
+// A time before the first snapshot is found if the clock was later set back to it.
 func TestPlanFindsATimeToWhichTheClockWasSetBack(t *testing.T) {
 	const one = "000001-00000000"
 	p := backuptest.NewBuilder(t)

@@ -263,12 +263,13 @@ func (r *restoration) showPlan(ctx context.Context, contents offline.Contents) {
 	if r.data.has("member") {
 		r.Printf("  - stop the service, and move this host's data aside to %s…", filepath.Join(r.data.path, bootstrap.AsidePrefix))
 	}
-	r.Printf("  - restore revision %d as a new single-member cluster, and start the service", contents.Revision)
+	revision := max(contents.Revision, restore.FirstRevision)
+	r.Printf("  - restore revision %d as a new single-member cluster, and start the service", revision)
 	if r.createsCA() {
 		r.Printf("  - create a new CA, so that clients need new certificates")
 	}
 	r.backup.show(r)
-	r.Printf("All writes after revision %d are lost, including changes to users and roles.", contents.Revision)
+	r.Printf("All writes after revision %d are lost, including changes to users and roles.", revision)
 	if newer := r.newerBackup(ctx); newer != "" {
 		r.Printf("Warning: %s is from before an earlier restore. This host now backs up to %s.\n"+
 			"To keep the writes since that restore, cancel and run %s.",
