@@ -37,7 +37,7 @@ func (m *memberRole) newBackup() (*ship.Sender, error) {
 		Verify:       m.backupVerifier(),
 		MinLeaseTTL:  machine.MinLeaseTTL,
 		MaxLearners:  machine.MaxLearners,
-		Recovered:    m.opened.Forced(),
+		Forced:       m.opened.Forced(),
 		SegmentBytes: m.settings.backupSegmentBytes(),
 	}
 	deps := ship.Dependencies{

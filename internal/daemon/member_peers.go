@@ -121,7 +121,7 @@ func (m *memberRole) servePeers(rejoins *autorejoin.Helper) {
 	if rejoins != nil {
 		mux.Handle("POST "+peer.RejoinPath, rejoins)
 	}
-	m.serveHTTP("peers", m.transport.CheckParties(m.certificates.peerHandler(mux)), listeners(m.ports.peer), m.transport.Prepare)
+	m.serveHTTP("peers", m.transport.RestrictToCluster(m.certificates.peerHandler(mux)), listeners(m.ports.peer), m.transport.Prepare)
 }
 
 // firstResponse tries each URL in turn and returns the first successful response. Each attempt gets
@@ -150,8 +150,8 @@ const lookupTimeout = 2 * time.Second
 func (m *memberRole) newLocator() (*peer.Locator, error) {
 	identity := identityOptions(m.config)
 	return peer.NewLocator(m.transport, peer.LocatorOptions{
-		Dir:       identity.Paths().Own,
-		Recovered: m.opened.Forced(),
+		Dir:    identity.Paths().Own,
+		Forced: m.opened.Forced(),
 		Listed: func(ctx context.Context) []string {
 			return listedPeers(ctx, m.config, m.opened.ID, m.replica.View().Members.Members())
 		},

@@ -313,7 +313,7 @@ func (s *stream) startSession(ctx context.Context, term uint64) (err error) {
 		s.metrics.last.Set(0)
 		err = s.checkWiped(ctx, next)
 	}
-	if s.options.Recovered && !s.hadSession { // The old cluster may still be writing its generation.
+	if s.options.Forced && !s.hadSession { // The old cluster may still be writing its generation.
 		s.restartReason = "the cluster was recovered from quorum loss"
 	}
 	if err == nil {

@@ -36,7 +36,7 @@ type Options struct {
 	TimestampInterval time.Duration // resolution of points in time; 1 s
 	VerifyRetry       time.Duration // minimum time between verifications, and maximum backoff; 1 h
 
-	Recovered bool      // this start has removed the other members, so the first session starts a new generation
+	Forced    bool      // this start has removed the other members, so the first session starts a new generation
 	Retention Retention // the zero value removes nothing
 	// Verify runs restore.Verify on the backup at url without slowing the member down. It returns
 	// ErrVerifySkipped if the verification could not run. If Verify is nil, backups are not

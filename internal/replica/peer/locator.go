@@ -55,8 +55,8 @@ type CloneRecord struct {
 type LocatorOptions struct {
 	// Dir is the directory for the Locator's files, which belong to the member's data.
 	Dir string
-	// Recovered means that an operator has just made this member the only one, which overrules a verdict.
-	Recovered bool
+	// Forced means that an operator has just made this member the only one, which overrules a verdict.
+	Forced bool
 	// Listed returns the peer URLs that the configuration or DNS give for the cluster now. It is
 	// called only while this member has moved or needs a certificate.
 	Listed func(context.Context) []string
@@ -277,7 +277,7 @@ func (l *Locator) loadVerdict() error {
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 		return nil
-	case l.Recovered:
+	case l.Forced:
 		return errors.Join(os.Remove(filepath.Join(l.Dir, address.CloneFile)), atomicfile.SyncDir(l.Dir))
 	case record.Member == l.stored.Member:
 		l.transport.directory.clone.Store(&address.CloneStatus{Original: record.Original})

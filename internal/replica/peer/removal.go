@@ -120,13 +120,13 @@ func (t *Transport) isUnknownAfterRecovery(id member.ID) bool {
 	return t.options.Recovered && t.recipients.Load().peers[id] == nil && !t.self.removed(id)
 }
 
-// CheckParties wraps the handler of the peer port. For kvd's own endpoints, it makes sure that a request is between
-// members of one cluster, because the two sides of a split brain share their CA and may reuse each other's addresses.
+// RestrictToCluster wraps the handler of the peer port. It restricts kvd's own endpoints to requests between members of
+// one cluster, because the two sides of a split brain share their CA and may reuse each other's addresses.
 //
 // It rejects a request that is addressed to another member. On a recovered member, it also keeps an unlisted member from
 // changing anything or reading the certificates. That member retries if it belongs to this cluster. Only the built-in CA
 // identifies the sender.
-func (t *Transport) CheckParties(next http.Handler) http.Handler {
+func (t *Transport) RestrictToCluster(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		to := r.Header.Get(headerTo)
 		from := t.directory.certified(r.TLS)

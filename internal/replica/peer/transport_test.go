@@ -452,7 +452,7 @@ func TestRecoveredMemberAcceptsNoChangesFromUnlistedCertificates(t *testing.T) {
 		request := httptest.NewRequest(c.method, c.path, nil)
 		request.TLS = &tls.ConnectionState{PeerCertificates: []*x509.Certificate{{}}}
 		response := httptest.NewRecorder()
-		a.CheckParties(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})).ServeHTTP(response, request)
+		a.RestrictToCluster(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})).ServeHTTP(response, request)
 		if response.Code != c.want {
 			t.Errorf("%+v: got status %d", c, response.Code)
 		}
@@ -461,7 +461,7 @@ func TestRecoveredMemberAcceptsNoChangesFromUnlistedCertificates(t *testing.T) {
 
 func TestRequestForAnotherMemberAtTheSameAddressIsRejected(t *testing.T) {
 	a := newMember(t, 0xa)
-	server := httptest.NewServer(a.CheckParties(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})))
+	server := httptest.NewServer(a.RestrictToCluster(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})))
 	defer server.Close()
 	for id, isAccepted := range map[member.ID]bool{0: true, 0xa: true, 0xb: false} {
 		to := member.Member{ID: id, PeerURLs: []string{server.URL}}
