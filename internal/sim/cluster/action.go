@@ -66,6 +66,12 @@ func (w *world) currentHistory() *history {
 	return h
 }
 
+// isUndisturbed reports whether all members serve one history, and no fault or command is going on.
+func (w *world) isUndisturbed() bool {
+	isDisturbed := func(h *host) bool { return h.isInUse() && (!h.isAvailable() || !h.isServing() || h.dialFailures > 0) }
+	return !slices.ContainsFunc(w.hosts, isDisturbed) && w.operator.commands == 0 && len(w.histories.all) == 1
+}
+
 func (a *action) perform() {
 	if len(a.targets) == 0 {
 		return

@@ -246,13 +246,8 @@ func (f fault) rollBack() {
 func (f fault) clone() {
 	w := f.world
 	original := f.targets[0]
-	isWell := func(h *host) bool {
-		return !h.isInUse() || h.isAvailable() && h.isServing() && h.dialFailures == 0
-	}
-	allWell := len(filter(w.hosts, isWell)) == len(w.hosts)
-	hasForked := len(w.histories.all) > 1
 	isOnlyMember := len(w.currentHistory().members) == 1
-	if !allWell || !original.isInUse() || w.operator.commands > 0 || hasForked || isOnlyMember {
+	if !w.isUndisturbed() || !original.isInUse() || isOnlyMember {
 		return
 	}
 	f.begin()

@@ -70,6 +70,8 @@ type host struct {
 	servedAs member.ID
 	// knownClone means that the member has reported that it is a clone.
 	knownClone bool
+	// madeTieBreaker means that the operator has changed the host's priority to 0.
+	madeTieBreaker bool
 }
 
 // addHost adds a host that is off and has empty disks.
@@ -218,7 +220,7 @@ func (h *host) history() *history { return h.wal.history }
 // isTieBreaker reports whether the host has priority 0. No simulated spare may replace such a host.
 func (h *host) isTieBreaker() bool {
 	priorities := h.world.setup.Priorities
-	return h.index < len(priorities) && priorities[h.index] == 0
+	return h.madeTieBreaker || h.index < len(priorities) && priorities[h.index] == 0
 }
 
 // url returns the URL of a port in a static configuration.

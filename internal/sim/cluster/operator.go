@@ -281,10 +281,12 @@ func (o *operator) perform(a *action) {
 		a.begin()
 		a.concurrently(o.rebootWithPermission)
 	case plan.MoveLeader:
-		if leader := o.currentHistory().leader(); leader != nil {
+		if o.currentHistory().leader() != nil {
 			a.begin()
-			o.execute(leader, a.Slip, fmt.Sprint("kvctl move-leader ", h.id()))
+			o.moveLeader(h, a.Slip)
 		}
+	case plan.MakeTieBreaker:
+		o.makeTieBreaker(a, h)
 	case plan.Defragment, plan.RotateCA, plan.ClusterRestart:
 		a.begin()
 		o.execute(h, a.Slip, simple[a.Action])
@@ -297,6 +299,42 @@ func (o *operator) perform(a *action) {
 		o.busyOn = h
 		o.changeMembership(a, h)
 		o.busyOn = nil
+	}
+}
+
+func (o *operator) moveLeader(to *host, slip plan.Slip) {
+	if leader := o.currentHistory().leader(); leader != nil {
+		o.execute(leader, slip, fmt.Sprint("kvctl move-leader ", to.id()))
+	}
+}
+
+// makeTieBreaker gives a voter priority 0 while another voter is off. The tie-breaker then fails, and the voter that has
+// missed the change leads. kvd promises nothing if all witnesses of the change are lost, so no other step begins meanwhile.
+func (o *operator) makeTieBreaker(a *action, h *host) {
+	const startTimeout, observation = 20 * time.Second, deadAfter + 15*time.Second
+	current := o.currentHistory()
+	others := filter(current.intactVoters(), func(v *host) bool { return v != h })
+	if !o.isUndisturbed() || o.busyOn != nil || !current.isVoter(h) || h.isTieBreaker() || len(others) < 2 {
+		return
+	}
+	a.begin()
+	o.quietUntil = o.now() + 2*startTimeout + observation
+	unaware := choose(a, others...)
+	returnUnaware := unaware.powerOff()
+	h.madeTieBreaker = true
+	h.WriteFile(configFile, "leader-priority = 0\n"+string(h.readFile(configFile)))
+	h.service.stop()
+	h.service.start()
+	isWitnessed := await(startTimeout, h.isServing)
+	time.Sleep(3 * time.Second) // The others ask for its role.
+	powerOn := h.powerOff()
+	defer powerOn()
+	returnUnaware()
+	await(startTimeout, unaware.isServing)
+	o.moveLeader(unaware, "")
+	time.Sleep(observation)
+	if isWitnessed && current.member(h) == nil {
+		o.failf(plan.TieBreakerLost, "%v has been removed", h)
 	}
 }
 

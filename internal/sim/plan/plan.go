@@ -178,6 +178,7 @@ const (
 	RollingReboot  Action = "rolling reboot"
 	ClusterRestart Action = "cluster restart"
 	MoveLeader     Action = "move-leader"
+	MakeTieBreaker Action = "new tie-breaker" // while another voter is off; the tie-breaker then fails
 	Defragment     Action = "defrag"
 	RotateCA       Action = "CA rotation"
 	AddMember      Action = "member add"

@@ -51,6 +51,7 @@ func recipes() []recipe {
 		{RollingReboot, []Target{All}, []Event{RestartLocked, Started}, nil},
 		{ClusterRestart, one, []Event{RestartLocked, Started}, nil},
 		{MoveLeader, []Target{Follower}, stall, nil},
+		{MakeTieBreaker, one, nil, func(s *Setup) bool { return s.Spares > 0 && s.Voters >= 3 && s.Priorities == nil }},
 		{Defragment, one, nil, nil},
 		{RotateCA, one, nil, hasCA},
 		{AddMember, one, replacement, nil},

@@ -57,6 +57,7 @@ const (
 	SplitUnreported  Check = "split unreported"
 	CloneJoined      Check = "known clone joined"
 	StopTookQuorum   Check = "permitted stop took the quorum"
+	TieBreakerLost   Check = "tie-breaker replaced with an ordinary spare"
 	RestartBlocked   Check = "whole cluster permits no restart"
 	FalseSuccess     Check = "command reported a false success"
 	NoLeader         Check = "no leader elected"
