@@ -1,6 +1,8 @@
 package autopilot
 
 import (
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -501,6 +503,17 @@ func TestTransfersPerHourAreBounded(t *testing.T) {
 		}
 		if n := len(m.actions); n < 5 || n > limit {
 			t.Errorf("a leader with priority %d made %d transfers in an hour, want 5 to %d", priority, n, limit)
+		}
+	}
+}
+
+func TestStoredRolesDoNotSurviveAPeriodWithoutAutopilot(t *testing.T) {
+	for _, isEnabled := range []bool{true, false} {
+		file := filepath.Join(t.TempDir(), "roles.json")
+		testkit.Must(t, os.WriteFile(file, []byte("{}"), 0o600))
+		New(Options{Autopilot: isEnabled}, Dependencies{RolesFile: file}).loadRoles()
+		if _, err := os.Stat(file); (err == nil) != isEnabled {
+			t.Errorf("with autopilot = %v, looking for the file gives the error %v", isEnabled, err)
 		}
 	}
 }

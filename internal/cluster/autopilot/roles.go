@@ -15,7 +15,14 @@ import (
 )
 
 // loadRoles tells the surveyor the stored roles. A missing or damaged file leaves them unknown.
+// Without autopilot, the file is not kept up to date, so loadRoles deletes it instead.
 func (p *Pilot) loadRoles() {
+	if !p.options.Autopilot {
+		if err := os.Remove(p.RolesFile); err != nil && !errors.Is(err, os.ErrNotExist) {
+			p.Logger.Warn("failed to delete the members' stored roles; delete the file before you enable autopilot", "error", err)
+		}
+		return
+	}
 	var roles map[member.ID]*rolling.Role
 	text, err := os.ReadFile(p.RolesFile)
 	if err != nil || json.Unmarshal(text, &roles) != nil {

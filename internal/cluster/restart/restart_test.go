@@ -319,6 +319,7 @@ func TestMemberLearnsTheRoleOfAnAbsentMemberFromTheOthers(t *testing.T) {
 		"the second witness missed it": {[3]int{unknown, tieBreaker, ordinary}, true, tieBreaker},
 		"both witnesses missed it":     {[3]int{tieBreaker, ordinary, ordinary}, true, tieBreaker},
 		"no witness runs autopilot":    {[3]int{unknown, ordinary, ordinary}, false, unknown},
+		"only such a witness saw it":   {[3]int{ordinary, tieBreaker, ordinary}, false, tieBreaker},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withCluster(t, 4, func(t *testing.T, c *cluster) {

@@ -151,12 +151,12 @@ func (s *Surveyor) Ask(ctx context.Context, c Cluster) Cluster {
 
 // adoptRole completes the role of a member that is down with what the others know. Any member may have missed a
 // change of that role, so if they disagree, the member counts as a tie-breaker, which fewer spares can replace.
-// Only members with autopilot keep their knowledge up to date.
+// Any other role is accepted only from a member with autopilot, because the rest do not keep it up to date.
 func (s *Surveyor) adoptRole(absent *Member, all Members) {
-	for _, witness := range all.Where(Member.RunsAutopilot) {
+	for _, witness := range all {
 		role, isKnown := witness.RestartState.AbsentRoles[uint64(absent.ID)]
 		isStricter := Member{Role: role}.IsTieBreaker() && !absent.IsTieBreaker()
-		if isKnown && (!absent.RoleKnown || isStricter) {
+		if isKnown && (isStricter || !absent.RoleKnown && witness.RunsAutopilot()) {
 			absent.Role = role
 			absent.RoleKnown = true
 			s.AssumeRole(absent.ID, role)
