@@ -100,11 +100,18 @@ func (w *world) canCommunicate(a, b *host) bool {
 		return false
 	}
 	for _, h := range []*host{a, b} {
-		if h.dialFailures > 0 && !w.keepsConnection(a, b, h.dialFailedAt) {
+		if h.dialFailures > 0 && (!w.keepsConnection(a, b, h.dialFailedAt) || w.mayNeedSnapshot(a, b)) {
 			return false
 		}
 	}
 	return true
+}
+
+// mayNeedSnapshot reports whether one of two members may have compacted entries that the other lacks. A snapshot needs
+// a new connection, as in etcd.
+func (w *world) mayNeedSnapshot(a, b *host) bool {
+	kept := uint64(w.setup.SnapshotCount)
+	return kept > 0 && (a.wal.last+kept < b.status.applied || b.wal.last+kept < a.status.applied)
 }
 
 // keepsConnection reports whether two members were connected before a time, and have had no
