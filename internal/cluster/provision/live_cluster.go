@@ -13,10 +13,10 @@ import (
 
 // This file keeps a rejoin, a join and a restore from harming a cluster that is in use.
 
-// partialSetup returns a partial setup, which can only query other members. It uses the certificates
+// partialSetup returns a partial setup, which can only query members. It uses the certificates
 // that c configures.
 func partialSetup(c *config.Config) setup {
-	return setup{config: &configFile{Config: c, path: c.File}}
+	return setup{config: &configFile{Config: c, path: c.File}, member: localMember{socket: c.Listen.Local}}
 }
 
 // checkMayLeave returns an error if the local member belongs to a working cluster with other running
@@ -29,7 +29,13 @@ func (s setup) checkMayLeave(ctx context.Context, l localState, next []member.Me
 	if !listed || isDetached {
 		return nil
 	}
-	return l.checkMayLeave(s.surveyOthers(ctx, l, nil), next)
+	if err := l.checkMayLeave(s.surveyOthers(ctx, l, nil), next); err != nil {
+		return err
+	}
+	if others := survey.MembersOf(l.members).Voters().Without(l.id); len(others) > 0 && s.hasLocalQuorum(ctx, l) {
+		return l.errStillWorking(others)
+	}
+	return nil
 }
 
 func (l localState) checkMayLeave(others survey.Members, next []member.Member) error {
@@ -53,6 +59,10 @@ func (l localState) checkMayLeave(others survey.Members, next []member.Member) e
 	if !peers.Any(hasQuorum) {
 		return nil
 	}
+	return l.errStillWorking(peers)
+}
+
+func (l localState) errStillWorking(peers survey.Members) error {
 	return fmt.Errorf("nothing was changed: this host's member belongs to cluster %s, which is still running on %s, "+
 		"and which has quorum with this member\n"+
 		"to keep that cluster, join the other hosts to it instead\n"+

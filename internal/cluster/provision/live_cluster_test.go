@@ -14,6 +14,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
@@ -59,6 +61,48 @@ func TestMemberDoesNotLeaveAWorkingCluster(t *testing.T) {
 		err := localState{id: 1, cluster: 1, running: c.running}.checkMayLeave(c.others, m[2:])
 		if (err != nil) != c.rejected {
 			t.Errorf("%s: got %v", name, err)
+		}
+	}
+}
+
+// quorateMember serves linearizable reads as long as hasQuorum is set.
+type quorateMember struct {
+	fakeetcd.Unimplemented
+	hasQuorum atomic.Bool
+}
+
+func (m *quorateMember) MemberList(_ context.Context, r *pb.MemberListRequest) (*pb.MemberListResponse, error) {
+	if r.Linearizable && !m.hasQuorum.Load() {
+		return nil, status.Error(codes.FailedPrecondition, "no quorum") // The client would retry ErrGRPCNoLeader.
+	}
+	return &pb.MemberListResponse{}, nil
+}
+
+// No other member is at its listed URL, as just after a change of address.
+func TestCommandsAskTheLocalMemberWhetherItHasQuorum(t *testing.T) {
+	server := &quorateMember{}
+	c := &config.Config{}
+	c.Listen.Local = filepath.Join(t.TempDir(), "s")
+	fakeetcd.New(server).Listen(t, "unix", c.Listen.Local)
+	local := localState{id: 1, cluster: 1, members: numberedMembers(3), running: true}
+	for i := range local.members {
+		local.members[i].PeerURLs = []string{"http://" + testkit.FreeAddress(t)}
+	}
+	s := partialSetup(c)
+	s.options = &Options{NoStart: true}
+	r := &recovery{setup: s, local: local}
+	checks := map[string]func(context.Context) error{
+		"recover":              r.checkSurvivor,
+		"recover, on approval": r.prepareStart,
+		"recover --from":       func(ctx context.Context) error { return (&restoration{recovery: r}).checkOldCluster(ctx, nil) },
+		"join":                 func(ctx context.Context) error { return s.checkMayLeave(ctx, local, nil) },
+	}
+	for _, hasQuorum := range []bool{false, true} {
+		server.hasQuorum.Store(hasQuorum)
+		for name, check := range checks {
+			if err := check(t.Context()); strings.Contains(fmt.Sprint(err), "has quorum") != hasQuorum {
+				t.Errorf("%s, with quorum = %v: got %v", name, hasQuorum, err)
+			}
 		}
 	}
 }

@@ -135,6 +135,9 @@ func (r *recovery) checkSurvivor(ctx context.Context) error {
 			`start this member if it is down (systemctl start %s), and run "kvctl doctor"; `+
 			`if a member cannot work, stop it and run this command on the host of an intact one`, r.service.unit)
 	}
+	if err := r.checkNoLocalQuorum(ctx); err != nil {
+		return err
+	}
 	if s, found := r.survivors().Newest(l.cluster, l.log); found {
 		return fmt.Errorf(`nothing was changed: the best survivor is %s, which has entries that this member lacks `+
 			`(its log ends at %s); run "kvd cluster recover" on that host%s`, s, l.log, etcdAdvice(s))
@@ -208,6 +211,9 @@ func (r *recovery) showNewCA() {
 
 // prepareStart stops the member, and arranges for its next start to remove the other members.
 func (r *recovery) prepareStart(ctx context.Context) error {
+	if err := r.checkNoLocalQuorum(ctx); err != nil { // The quorum may have returned during the prompt.
+		return err
+	}
 	if err := r.stopMember(ctx); err != nil {
 		return withRepeatHint(err)
 	}

@@ -140,7 +140,7 @@ func (r *restoration) checkOldCluster(ctx context.Context, inSource []member.Mem
 	}
 	live := s.IsUp()
 	isOwnClusterLive := live && s.Report.Cluster == l.cluster
-	r.removesOthers = l.running && (isOwnClusterLive || r.others.AreQuorumOf(l.report(), l.id))
+	r.removesOthers = l.running && (isOwnClusterLive || r.others.AreQuorumOf(l.report(), l.id) || r.hasLocalQuorum(ctx, l))
 	mayShutDown := isOwnClusterLive && r.removesOthers
 	switch {
 	case live && !l.running && l.isIntactMemberOf(s.Report):
@@ -188,6 +188,11 @@ func (r *restoration) run(ctx context.Context) error {
 		r.showPlan(ctx, contents)
 		if err := r.Confirm(); err != nil {
 			return err
+		}
+		if !r.removesOthers { // The quorum may have returned during the prompt.
+			if err := r.checkNoLocalQuorum(ctx); err != nil {
+				return err
+			}
 		}
 		if err := r.stopOldCluster(ctx); err != nil {
 			return withRepeatHint(err)

@@ -9,6 +9,8 @@ import (
 	"slices"
 	"strings"
 
+	clientv3 "go.etcd.io/etcd/client/v3"
+
 	"kvd/internal/client/apiclient/memberlist"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
@@ -97,6 +99,28 @@ func (s setup) runningMembers(ctx context.Context) (all []member.Member, err err
 // probeSelf asks the local member through its peer port.
 func (s setup) probeSelf(ctx context.Context) survey.Member {
 	return s.probe(ctx, []member.Member{{PeerURLs: s.ownPeerURLs()}})[0]
+}
+
+// hasLocalQuorum reports whether the local member is running, and completes a linearizable read. It may be connected to
+// members that a survey does not find, because they have moved and not yet published their addresses.
+func (s setup) hasLocalQuorum(ctx context.Context, l localState) bool {
+	if !l.running {
+		return false
+	}
+	if s.member.isRunning() {
+		if _, _, err := s.member.members(clientv3.WithRequireLeader(ctx)); !isLearnerRejection(err) {
+			return err == nil
+		}
+	}
+	return s.probeSelf(ctx).HasQuorum
+}
+
+// checkNoLocalQuorum returns an error if the local member has quorum in a cluster that has other members.
+func (r *recovery) checkNoLocalQuorum(ctx context.Context) error {
+	if !r.isSoleMember() && r.hasLocalQuorum(ctx, r.local) {
+		return errors.New(`nothing was changed: the cluster is alive, because this host's member has quorum; run "kvctl doctor"`)
+	}
+	return nil
 }
 
 // ownPeerURLs returns the peer URLs that lead to this host now. The configuration may still have an
