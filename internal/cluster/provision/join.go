@@ -76,7 +76,7 @@ func joinAction(ctx context.Context, s setup, token pki.Token) (action, []error)
 		}
 		j.listed = preview.Members
 		j.unlisted = isUnlisted(preview)
-		r := &replacement{Preview: preview, reason: j.whyUnusable(ctx, preview, sameCA)}
+		r := j.newReplacement(ctx, preview, sameCA)
 		hasForeignCA := trusted != nil && !sameCA && s.usesBuiltinCA()
 		isEmpty := !s.hasData() && s.data.damage == nil && !hasForeignCA
 		hasPredecessor := r.Replaces != 0 || o.mode == modeRejoin
@@ -262,7 +262,7 @@ func (j *join) awaitRole(ctx context.Context, last *pki.JoinResponse) error {
 // the token first, so that the user does not confirm a join that must fail.
 func (j *join) confirmPlan(ctx context.Context) error {
 	if j.replacement != nil {
-		return j.confirmReplacement()
+		return j.confirmReplacement(ctx)
 	}
 	asksForChanges := j.options.Ask && j.config.hasChanges()
 	if j.reset == nil && !asksForChanges {

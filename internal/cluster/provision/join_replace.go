@@ -37,7 +37,14 @@ var errClone = errors.New("this host's data was found to be a copy of another ho
 type replacement struct {
 	*pki.Preview
 	reason string // why the local data is set aside; empty if there is none
-	key    []byte // the private key to keep, because it has already used the token; nil for a new key
+	// discardsData is true if the data that is set aside belongs to a member, which may still be in use.
+	discardsData bool
+	key          []byte // the private key to keep, because it has already used the token; nil for a new key
+}
+
+func (j *join) newReplacement(ctx context.Context, p *pki.Preview, sameCA bool) *replacement {
+	reason := j.whyUnusable(ctx, p, sameCA)
+	return &replacement{Preview: p, reason: reason, discardsData: reason != "" && j.hasData()}
 }
 
 // preview asks the cluster what would happen if this host joined as a new member. It returns nil if
@@ -179,9 +186,8 @@ func (j *join) isSuperseded(ctx context.Context, p *pki.Preview, sameCA bool) bo
 // checkOldCluster returns an error if r would take the local member out of another cluster that is
 // still in use.
 func (j *join) checkOldCluster(ctx context.Context, r *replacement) error {
-	discardsData := r.reason != "" && j.hasData()
 	isListed := r.MemberState == pki.MemberActive || r.MemberState == pki.MemberCorrupt
-	if !discardsData || isListed {
+	if !r.discardsData || isListed {
 		return nil
 	}
 	id, err := wal.IdentityOf(j.data.layout.Paths().Log)
@@ -193,7 +199,7 @@ func (j *join) checkOldCluster(ctx context.Context, r *replacement) error {
 		next = append(next, member.Member{PeerURLs: p.PeerURLs})
 	}
 	local := localState{
-		id: j.data.member, cluster: member.ClusterID(id.Cluster),
+		id: member.ID(id.Member), cluster: member.ClusterID(id.Cluster),
 		members: j.knownMembers(ctx), running: j.member.isRunning(),
 	}
 	return j.checkMayLeave(ctx, local, next)
@@ -229,12 +235,15 @@ func (j *join) planReplacement(r *replacement) []error {
 }
 
 // confirmReplacement shows the plan and asks for confirmation.
-func (j *join) confirmReplacement() error {
+func (j *join) confirmReplacement(ctx context.Context) error {
 	j.showReplacement()
 	if j.options.Ask {
 		j.showChanges()
 	}
-	return j.Confirm()
+	if err := j.Confirm(); err != nil {
+		return err
+	}
+	return j.checkOldCluster(ctx, j.replacement) // Its quorum may have returned during the prompt.
 }
 
 func (j *join) showReplacement() {

@@ -32,8 +32,8 @@ func (s setup) checkMayLeave(ctx context.Context, l localState, next []member.Me
 	if err := l.checkMayLeave(s.surveyOthers(ctx, l, nil), next); err != nil {
 		return err
 	}
-	if others := survey.MembersOf(l.members).Voters().Without(l.id); len(others) > 0 && s.hasLocalQuorum(ctx, l) {
-		return l.errStillWorking(others)
+	if len(survey.MembersOf(l.members).Voters().Without(l.id)) > 0 && s.hasLocalQuorum(ctx, l) {
+		return l.errStillWorking("hosts that this command cannot reach")
 	}
 	return nil
 }
@@ -59,17 +59,17 @@ func (l localState) checkMayLeave(others survey.Members, next []member.Member) e
 	if !peers.Any(hasQuorum) {
 		return nil
 	}
-	return l.errStillWorking(peers)
+	return l.errStillWorking(peers.String())
 }
 
-func (l localState) errStillWorking(peers survey.Members) error {
+func (l localState) errStillWorking(hosts string) error {
 	return fmt.Errorf("nothing was changed: this host's member belongs to cluster %s, which is still running on %s, "+
 		"and which has quorum with this member\n"+
 		"to keep that cluster, join the other hosts to it instead\n"+
 		"to move only this host, first run \"kvctl member remove %s\" in that cluster\n"+
 		"to give that cluster up, stop its other members (with kvd, \"systemctl stop kvd.socket kvd-peer.socket kvd\"), "+
 		"and then run this command again",
-		l.cluster, peers, l.id)
+		l.cluster, hosts, l.id)
 }
 
 // CheckRestore returns an error if a running cluster has a member on this host, so that the restored

@@ -14,9 +14,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"go.etcd.io/raft/v3/raftpb"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
+	"kvd/internal/client/apiclient/memberlist"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
 	"kvd/internal/daemon"
@@ -65,37 +64,55 @@ func TestMemberDoesNotLeaveAWorkingCluster(t *testing.T) {
 	}
 }
 
+// setupWithWAL returns a host at an address. It was provisioned at 10.0.0.3, and has the WAL of member 3.
+func setupWithWAL(t *testing.T, address string, entries []*raftpb.Entry) setup {
+	t.Helper()
+	dir, etc := t.TempDir(), t.TempDir()
+	paths := (&bootstrap.Options{DataDir: dir}).Paths()
+	testkit.Must(t, os.MkdirAll(filepath.Dir(paths.Log), 0o700))
+	log := testkit.Value(wal.Create(paths.Log, wal.Identity{Member: 3, Cluster: 1}, wal.Options{SegmentBytes: 64 << 10}))(t)
+	testkit.Must(t, errors.Join(log.Append(nil, entries, true), log.Close()))
+	file := filepath.Join(etc, "kvd.toml")
+	testkit.Must(t, os.WriteFile(file, fmt.Appendf(nil, `data-dir = "%s"
+		peer-cert-file = "%[1]s/tls/peer.crt"
+		peer-key-file = "%[1]s/tls/member.key"
+		local-socket = "%s/s"
+		initial-advertise-peer-urls = "https://10.0.0.3:2380"`, dir, etc), 0o600))
+	s, err := inspect(&Options{Address: address, ConfigFile: file, NoStart: true}, &fakeConsole{})
+	t.Cleanup(s.data.close)
+	testkit.Must(t, err)
+	return s
+}
+
 // quorateMember serves linearizable reads as long as hasQuorum is set.
 type quorateMember struct {
 	fakeetcd.Unimplemented
+	members   []*pb.Member
 	hasQuorum atomic.Bool
 }
 
 func (m *quorateMember) MemberList(_ context.Context, r *pb.MemberListRequest) (*pb.MemberListResponse, error) {
 	if r.Linearizable && !m.hasQuorum.Load() {
-		return nil, status.Error(codes.FailedPrecondition, "no quorum") // The client would retry ErrGRPCNoLeader.
+		return nil, rpctypes.ErrGRPCNoLeader
 	}
-	return &pb.MemberListResponse{}, nil
+	return &pb.MemberListResponse{Members: m.members}, nil
 }
 
 // No other member is at its listed URL, as just after a change of address.
 func TestCommandsAskTheLocalMemberWhetherItHasQuorum(t *testing.T) {
+	s := setupWithWAL(t, "10.0.0.3", nil)
 	server := &quorateMember{}
-	c := &config.Config{}
-	c.Listen.Local = filepath.Join(t.TempDir(), "s")
-	fakeetcd.New(server).Listen(t, "unix", c.Listen.Local)
-	local := localState{id: 1, cluster: 1, members: numberedMembers(3), running: true}
-	for i := range local.members {
-		local.members[i].PeerURLs = []string{"http://" + testkit.FreeAddress(t)}
+	for id := range uint64(3) {
+		server.members = append(server.members, &pb.Member{ID: id + 1, PeerURLs: []string{"http://" + testkit.FreeAddress(t)}})
 	}
-	s := partialSetup(c)
-	s.options = &Options{NoStart: true}
-	r := &recovery{setup: s, local: local}
+	fakeetcd.New(server).Listen(t, "unix", s.member.socket)
+	r := &recovery{setup: s, local: localState{id: 3, cluster: 1, members: memberlist.Convert(server.members), running: true}}
+	j := &join{setup: s, replacement: &replacement{Preview: &pki.Preview{}, discardsData: true}}
 	checks := map[string]func(context.Context) error{
-		"recover":              r.checkSurvivor,
-		"recover, on approval": r.prepareStart,
-		"recover --from":       func(ctx context.Context) error { return (&restoration{recovery: r}).checkOldCluster(ctx, nil) },
-		"join":                 func(ctx context.Context) error { return s.checkMayLeave(ctx, local, nil) },
+		"recover":                   r.checkSurvivor,
+		"recover, after the prompt": r.prepareStart,
+		"recover --from":            func(ctx context.Context) error { return (&restoration{recovery: r}).checkOldCluster(ctx, nil) },
+		"join, after the prompt":    j.confirmReplacement,
 	}
 	for _, hasQuorum := range []bool{false, true} {
 		server.hasQuorum.Store(hasQuorum)
@@ -205,21 +222,7 @@ func TestJoinReplacesMovedMemberOnlyIfItHasNoEntries(t *testing.T) {
 		"unmoved, without entries": {"10.0.0.3", nil, false},
 	} {
 		t.Run(name, func(t *testing.T) {
-			dir := t.TempDir()
-			paths := (&bootstrap.Options{DataDir: dir}).Paths()
-			testkit.Must(t, os.MkdirAll(filepath.Dir(paths.Log), 0o700))
-			log := testkit.Value(wal.Create(paths.Log, wal.Identity{Member: 3, Cluster: 1}, wal.Options{SegmentBytes: 64 << 10}))(t)
-			testkit.Must(t, errors.Join(log.Append(nil, c.entries, true), log.Close()))
-			file := filepath.Join(t.TempDir(), "kvd.toml")
-			testkit.Must(t, os.WriteFile(file, fmt.Appendf(nil, `data-dir = "%s"
-				local-socket = "%[1]s/kvd.sock"
-				initial-advertise-peer-urls = "https://10.0.0.3:2380"
-				peer-cert-file = "%[1]s/tls/peer.crt"
-				peer-key-file = "%[1]s/tls/member.key"`, dir), 0o600))
-			s, err := inspect(&Options{Address: c.address, ConfigFile: file, NoStart: true}, &fakeConsole{})
-			defer s.data.close()
-			testkit.Must(t, err)
-
+			s := setupWithWAL(t, c.address, c.entries)
 			reason := (&join{setup: s}).whyUnusable(t.Context(), &pki.Preview{MemberState: pki.MemberActive}, true)
 			if strings.Contains(reason, "its address changed") != c.replaced {
 				t.Errorf("the reason for a replacement is %q", reason)

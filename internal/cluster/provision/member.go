@@ -73,6 +73,14 @@ func (m localMember) members(ctx context.Context, options ...clientv3.OpOption) 
 	return all, self, err
 }
 
+// checkQuorum returns an error unless the member completes a linearizable read. It does not wait for a leader.
+func (m localMember) checkQuorum(ctx context.Context) error {
+	return m.call(clientv3.WithRequireLeader(ctx), func(ctx context.Context, c *clientv3.Client) error {
+		_, err := pb.NewClusterClient(c.ActiveConnection()).MemberList(ctx, &pb.MemberListRequest{Linearizable: true})
+		return rpctypes.Error(err)
+	})
+}
+
 // knownMembers returns the local member's copy of the member list. It does not need quorum.
 func (m localMember) knownMembers(ctx context.Context) ([]*pb.Member, error) {
 	all, _, err := m.members(ctx, clientv3.WithSerializable())

@@ -140,7 +140,7 @@ func (r *restoration) checkOldCluster(ctx context.Context, inSource []member.Mem
 	}
 	live := s.IsUp()
 	isOwnClusterLive := live && s.Report.Cluster == l.cluster
-	r.removesOthers = l.running && (isOwnClusterLive || r.others.AreQuorumOf(l.report(), l.id) || r.hasLocalQuorum(ctx, l))
+	r.removesOthers = l.running && (isOwnClusterLive || r.others.AreQuorumOf(l.report(), l.id))
 	mayShutDown := isOwnClusterLive && r.removesOthers
 	switch {
 	case live && !l.running && l.isIntactMemberOf(s.Report):
@@ -159,7 +159,19 @@ func (r *restoration) checkOldCluster(ctx context.Context, inSource []member.Mem
 			"to shut it down and discard its newer writes, add --replace=%[1]s; "+
 			`to put back only some keys, use "kvd restore --into"`, l.cluster)
 	}
-	return r.checkAllKnown(ctx, r.others)
+	if err := r.checkAllKnown(ctx, r.others); err != nil {
+		return err
+	}
+	return r.checkNoUnseenQuorum(ctx)
+}
+
+// checkNoUnseenQuorum returns an error if the local member has a quorum that the survey has not found. The command
+// cannot shut that cluster down, because it does not know which members to remove last.
+func (r *restoration) checkNoUnseenQuorum(ctx context.Context) error {
+	if r.removesOthers {
+		return nil
+	}
+	return r.checkNoLocalQuorum(ctx)
 }
 
 func (r *restoration) run(ctx context.Context) error {
@@ -189,10 +201,8 @@ func (r *restoration) run(ctx context.Context) error {
 		if err := r.Confirm(); err != nil {
 			return err
 		}
-		if !r.removesOthers { // The quorum may have returned during the prompt.
-			if err := r.checkNoLocalQuorum(ctx); err != nil {
-				return err
-			}
+		if err := r.checkNoUnseenQuorum(ctx); err != nil { // The quorum may have returned during the prompt.
+			return err
 		}
 		if err := r.stopOldCluster(ctx); err != nil {
 			return withRepeatHint(err)

@@ -9,8 +9,6 @@ import (
 	"slices"
 	"strings"
 
-	clientv3 "go.etcd.io/etcd/client/v3"
-
 	"kvd/internal/client/apiclient/memberlist"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
@@ -108,7 +106,7 @@ func (s setup) hasLocalQuorum(ctx context.Context, l localState) bool {
 		return false
 	}
 	if s.member.isRunning() {
-		if _, _, err := s.member.members(clientv3.WithRequireLeader(ctx)); !isLearnerRejection(err) {
+		if err := s.member.checkQuorum(ctx); !isLearnerRejection(err) {
 			return err == nil
 		}
 	}
@@ -118,7 +116,8 @@ func (s setup) hasLocalQuorum(ctx context.Context, l localState) bool {
 // checkNoLocalQuorum returns an error if the local member has quorum in a cluster that has other members.
 func (r *recovery) checkNoLocalQuorum(ctx context.Context) error {
 	if !r.isSoleMember() && r.hasLocalQuorum(ctx, r.local) {
-		return errors.New(`nothing was changed: the cluster is alive, because this host's member has quorum; run "kvctl doctor"`)
+		return errors.New(`nothing was changed: the cluster is alive, because this host's member has quorum; ` +
+			`run "kvctl doctor"; to give up the other members, stop kvd on their hosts and run this command again`)
 	}
 	return nil
 }

@@ -99,6 +99,9 @@ func (r *rejoin) run(ctx context.Context) error {
 	if err := r.confirm(); err != nil {
 		return err
 	}
+	if err := p.checkOldCluster(ctx); err != nil { // Its quorum may have returned during the prompt.
+		return err
+	}
 	err = r.apply(ctx, p)
 	if err == nil || needsLogin(err) {
 		return err

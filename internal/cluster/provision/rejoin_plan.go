@@ -29,6 +29,8 @@ type rejoinPlan struct {
 	added   *member.Member // the member that an earlier run added; nil if none
 	promote bool           // promote the learner once it has caught up
 	request replace.Request
+	// checkOldCluster returns an error if the plan takes the local member out of another cluster that is in use.
+	checkOldCluster func(context.Context) error
 }
 
 // plan finds the member in the survey and decides which changes are needed.
@@ -47,10 +49,14 @@ func (r *rejoin) plan(ctx context.Context, c survey.Cluster) (p rejoinPlan, err 
 		return p, err
 	}
 	ownsData := p.old != nil && p.old.ID == p.self.ID // The data belongs to a member of this cluster.
-	if r.mayLeave != nil && !ownsData {
-		if err := r.mayLeave(ctx, all); err != nil {
-			return p, err
+	p.checkOldCluster = func(ctx context.Context) error {
+		if r.mayLeave == nil || ownsData {
+			return nil
 		}
+		return r.mayLeave(ctx, all)
+	}
+	if err := p.checkOldCluster(ctx); err != nil {
+		return p, err
 	}
 	p.request = r.newRequest(c, p)
 	p.promote = p.request.New.Learner && r.wantsVote(c, p)

@@ -515,14 +515,23 @@ func TestDataFromBeforeARestoreIsSetAside(t *testing.T) {
 
 // Hosts that were bootstrapped alone with the default settings have the same IDs and peer URLs.
 func TestRejoinDoesNotLeaveWorkingCluster(t *testing.T) {
-	s := newRejoinFixture(t)
-	s.fakeCluster.id, s.fakeCluster.all = 7, s.fakeCluster.all[:1]
-	s.adjust = func(r *rejoin) {
-		r.initial, r.options.Endpoints = s.fakeCluster.all, []string{"http://10.0.0.1:2379"}
-		r.mayLeave = func(context.Context, []member.Member) error { return errLost }
-	}
-	if err := s.run(); !errors.Is(err, errLost) || s.fakeCluster.done != nil {
-		t.Errorf("%v, after %q", err, s.fakeCluster.done)
+	for _, returnsDuringPrompt := range []bool{false, true} {
+		s := newRejoinFixture(t)
+		s.fakeCluster.id, s.fakeCluster.all = 7, s.fakeCluster.all[:1]
+		s.adjust = func(r *rejoin) {
+			r.initial, r.options.Endpoints, r.options.Yes = s.fakeCluster.all, []string{"http://10.0.0.1:2379"}, false
+			isConfirmed := false
+			r.confirmed = func() (bool, error) { isConfirmed = true; return true, nil }
+			r.mayLeave = func(context.Context, []member.Member) error {
+				if isConfirmed == returnsDuringPrompt {
+					return errLost
+				}
+				return nil
+			}
+		}
+		if err := s.run(); !errors.Is(err, errLost) || s.fakeCluster.done != nil {
+			t.Errorf("%v, after %q", err, s.fakeCluster.done)
+		}
 	}
 }
 
