@@ -94,6 +94,8 @@ func (f *fakeMember) load() {
 }
 
 func (c *cluster) change(change member.Change) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
 	c.index++
 	for _, f := range c.members {
 		f.done(f.machine.Apply(state.Entry{Index: c.index, Term: c.term, Change: change.Entry(0)}))

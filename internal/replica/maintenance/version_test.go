@@ -243,8 +243,6 @@ func TestLearnerRetriesPromotionUntilItIsVoter(t *testing.T) {
 			cluster := newCluster(t, 2)
 			self := member.Member{ID: 3, PeerURLs: []string{"http://n3"}, Learner: c.learner}
 			change := func(kind raftpb.ConfChangeType, promote bool) {
-				cluster.mu.Lock()
-				defer cluster.mu.Unlock()
 				cluster.change(member.Change{Type: kind, ID: self.ID, Member: self, Promote: promote})
 			}
 			newcomer := &fakeMember{c: cluster, id: 3, view: cluster.members[0].view} // Its view does not include itself yet.
