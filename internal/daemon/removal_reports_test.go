@@ -56,6 +56,21 @@ func newRecoveredHosts(t *testing.T) *threeHosts {
 	return h
 }
 
+// runOriginalSide runs the two members that the recovery has removed, until they have kept their quorum. With a
+// shorter election timeout, a busy machine could cost them that quorum, and they would exit.
+func (h *threeHosts) runOriginalSide(t *testing.T, args ...string) []*instance {
+	t.Helper()
+	args = append(args, "--election-timeout=3000")
+	old := []*instance{h.run(t, 0, args...), h.run(t, 1, args...)}
+	for _, d := range old {
+		d.level.SetLevel(slog.LevelDebug)
+	}
+	for _, d := range old {
+		d.log.wait(t, "this member has kept its quorum, and would dispute a report of its removal", 0)
+	}
+	return old
+}
+
 func (h *threeHosts) paths(t *testing.T, i int) bootstrap.Paths {
 	o := identityOptions(h.config(t, i))
 	return o.Paths()
@@ -114,13 +129,7 @@ func TestMembersThatKeptTheirQuorumDisputeTheirRemoval(t *testing.T) {
 	t.Parallel()
 	h := newRecoveredHosts(t)
 	began := time.Now()
-	old := []*instance{h.run(t, 0), h.run(t, 1)}
-	for _, d := range old {
-		d.level.SetLevel(slog.LevelDebug)
-	}
-	for _, d := range old {
-		d.log.wait(t, "this member has kept its quorum, and would dispute a report of its removal", 0)
-	}
+	old := h.runOriginalSide(t)
 	writeKey(t, old[0], "old")
 	forced := h.start(t, 2)[0]
 	wantSplit(t, forced, "m2 (revision 2)", "m0, m1 (revision 3)")
@@ -154,13 +163,7 @@ func TestMembersThatKeptTheirQuorumDisputeTheirRemoval(t *testing.T) {
 func TestTheOtherSideOfASplitIsNotTakenForCorrupt(t *testing.T) {
 	t.Parallel()
 	h := newRecoveredHosts(t)
-	old := []*instance{h.run(t, 0, "--corrupt-check-time=200ms"), h.run(t, 1, "--corrupt-check-time=200ms")}
-	for _, d := range old {
-		d.level.SetLevel(slog.LevelDebug)
-	}
-	for _, d := range old {
-		d.log.wait(t, "this member has kept its quorum, and would dispute a report of its removal", 0)
-	}
+	old := h.runOriginalSide(t, "--corrupt-check-time=200ms")
 	writeKey(t, h.start(t, 2)[0], "recovered")
 	logs := func() string { return old[0].log.String() + old[1].log.String() }
 	checks := strings.Count(logs(), "finished peer corruption check")
