@@ -22,6 +22,7 @@ import (
 	"kvd/internal/pki"
 	"kvd/internal/replica/bootstrap"
 	"kvd/internal/state/member"
+	"kvd/internal/storage/offline"
 	"kvd/internal/storage/wal"
 	"kvd/internal/testkit"
 	"kvd/internal/testkit/fakeetcd"
@@ -98,16 +99,22 @@ func (m *quorateMember) MemberList(_ context.Context, r *pb.MemberListRequest) (
 	return &pb.MemberListResponse{Members: m.members}, nil
 }
 
-// No other member is at its listed URL, as just after a change of address.
-func TestCommandsAskTheLocalMemberWhetherItHasQuorum(t *testing.T) {
+// recoveryWithMovedPeers returns a recovery on the host of a running member. No other member is at its listed URL, as
+// just after a change of address.
+func recoveryWithMovedPeers(t *testing.T) (*recovery, *quorateMember) {
+	t.Helper()
 	s := setupWithWAL(t, "10.0.0.3", nil)
 	server := &quorateMember{}
 	for id := range uint64(3) {
 		server.members = append(server.members, &pb.Member{ID: id + 1, PeerURLs: []string{"http://" + testkit.FreeAddress(t)}})
 	}
 	fakeetcd.New(server).Listen(t, "unix", s.member.socket)
-	r := &recovery{setup: s, local: localState{id: 3, cluster: 1, members: memberlist.Convert(server.members), running: true}}
-	j := &join{setup: s, replacement: &replacement{Preview: &pki.Preview{}, discardsData: true}}
+	return &recovery{setup: s, local: localState{id: 3, cluster: 1, members: memberlist.Convert(server.members), running: true}}, server
+}
+
+func TestCommandsAskTheLocalMemberWhetherItHasQuorum(t *testing.T) {
+	r, server := recoveryWithMovedPeers(t)
+	j := &join{setup: r.setup, replacement: &replacement{Preview: &pki.Preview{}, discardsData: true}}
 	checks := map[string]func(context.Context) error{
 		"recover":                   r.checkSurvivor,
 		"recover, after the prompt": r.prepareStart,
@@ -122,6 +129,35 @@ func TestCommandsAskTheLocalMemberWhetherItHasQuorum(t *testing.T) {
 			}
 		}
 	}
+}
+
+// slowConsole runs duringPrompt before it confirms.
+type slowConsole struct {
+	fakeConsole
+	duringPrompt func()
+}
+
+func (c *slowConsole) Confirm() error {
+	c.duringPrompt()
+	return nil
+}
+
+func TestRestoreIsRejectedIfQuorumReturnsDuringThePrompt(t *testing.T) {
+	r, server := recoveryWithMovedPeers(t)
+	r.Console = &slowConsole{duringPrompt: func() { server.hasQuorum.Store(true) }}
+	fetch := func(context.Context, string, RunningRevision) (Fetched, error) {
+		return Fetched{Path: testkit.Gunzip(t, "../../storage/store/testdata/etcd-3.7.3.snapshot.gz")}, nil
+	}
+	err := (&restoration{recovery: r, source: Source{Fetch: fetch}}).run(t.Context())
+	testkit.Contains(t, fmt.Sprint(err), "this host's member has quorum")
+}
+
+func TestPlanToRestoreAnEmptyKeyspaceNamesRevisionOne(t *testing.T) {
+	var plan fakeConsole
+	r := &restoration{recovery: &recovery{setup: setupWithWAL(t, "10.0.0.3", nil)}}
+	r.Console = &plan
+	r.showPlan(t.Context(), offline.Contents{})
+	testkit.Contains(t, plan.String(), "restore revision 1 as", "All writes after revision 1 are lost")
 }
 
 func TestRestoreJoinsOnlyPeersThatWaitForIt(t *testing.T) {
