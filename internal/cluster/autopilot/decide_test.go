@@ -511,7 +511,7 @@ func TestStoredRolesDoNotSurviveAPeriodWithoutAutopilot(t *testing.T) {
 	for _, isEnabled := range []bool{true, false} {
 		file := filepath.Join(t.TempDir(), "roles.json")
 		testkit.Must(t, os.WriteFile(file, []byte("{}"), 0o600))
-		New(Options{Autopilot: isEnabled}, Dependencies{RolesFile: file}).loadRoles()
+		New(Options{Autopilot: isEnabled}, Dependencies{RolesFile: file}).loadOrDeleteRoles()
 		if _, err := os.Stat(file); (err == nil) != isEnabled {
 			t.Errorf("with autopilot = %v, looking for the file gives the error %v", isEnabled, err)
 		}

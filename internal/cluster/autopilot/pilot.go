@@ -79,7 +79,7 @@ func New(o Options, d Dependencies) *Pilot {
 
 // Run observes the cluster and acts until ctx is canceled. It returns nil.
 func (p *Pilot) Run(ctx context.Context) error {
-	p.loadRoles()
+	p.loadOrDeleteRoles()
 	interval := min(max(p.timers.TargetReady/2, electionPoll), time.Second)
 	tick := interval
 	if p.options.Priority == 0 {

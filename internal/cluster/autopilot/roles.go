@@ -14,9 +14,9 @@ import (
 	"kvd/internal/state/member"
 )
 
-// loadRoles tells the surveyor the stored roles. A missing or damaged file leaves them unknown.
-// Without autopilot, the file is not kept up to date, so loadRoles deletes it instead.
-func (p *Pilot) loadRoles() {
+// loadOrDeleteRoles tells the surveyor the stored roles. A missing or damaged file leaves them unknown.
+// Without autopilot, the file is not kept up to date, so it is deleted instead.
+func (p *Pilot) loadOrDeleteRoles() {
 	if !p.options.Autopilot {
 		if err := os.Remove(p.RolesFile); err != nil && !errors.Is(err, os.ErrNotExist) {
 			p.Logger.Warn("failed to delete the members' stored roles; delete the file before you enable autopilot", "error", err)
