@@ -271,12 +271,12 @@ func (j *join) confirmPlan(ctx context.Context) error {
 	if err := j.request.check(ctx, j.reset == nil); err != nil {
 		return err
 	}
-	if j.reset != nil {
-		j.showReset()
-	} else {
+	if j.reset == nil {
 		j.showChanges()
+		return j.Confirm()
 	}
-	return j.Confirm()
+	j.showReset()
+	return j.reset.confirm(ctx)
 }
 
 func (j *join) showReset() {

@@ -32,10 +32,13 @@ func (s setup) checkMayLeave(ctx context.Context, l localState, next []member.Me
 	if err := l.checkMayLeave(s.surveyOthers(ctx, l, nil), next); err != nil {
 		return err
 	}
-	if len(survey.MembersOf(l.members).Voters().Without(l.id)) > 0 && s.hasLocalQuorum(ctx, l) {
-		return l.errStillWorking("hosts that this command cannot reach")
+	if len(survey.MembersOf(l.members).Voters().Without(l.id)) == 0 {
+		return nil
 	}
-	return nil
+	if hasQuorum, err := s.hasLocalQuorum(ctx, l); !hasQuorum {
+		return err
+	}
+	return l.errStillWorking("hosts that this command cannot reach")
 }
 
 func (l localState) checkMayLeave(others survey.Members, next []member.Member) error {

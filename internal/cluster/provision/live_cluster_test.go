@@ -88,15 +88,25 @@ func setupWithWAL(t *testing.T, address string, entries []*raftpb.Entry) setup {
 // quorateMember serves linearizable reads as long as hasQuorum is set.
 type quorateMember struct {
 	fakeetcd.Unimplemented
-	members   []*pb.Member
+	members   atomic.Pointer[[]*pb.Member]
 	hasQuorum atomic.Bool
+	isStalled atomic.Bool
+	removals  atomic.Int32
 }
 
 func (m *quorateMember) MemberList(_ context.Context, r *pb.MemberListRequest) (*pb.MemberListResponse, error) {
-	if r.Linearizable && !m.hasQuorum.Load() {
+	switch {
+	case r.Linearizable && m.isStalled.Load():
+		return nil, context.DeadlineExceeded
+	case r.Linearizable && !m.hasQuorum.Load():
 		return nil, rpctypes.ErrGRPCNoLeader
 	}
-	return &pb.MemberListResponse{Members: m.members}, nil
+	return &pb.MemberListResponse{Members: *m.members.Load()}, nil
+}
+
+func (m *quorateMember) MemberRemove(context.Context, *pb.MemberRemoveRequest) (*pb.MemberRemoveResponse, error) {
+	m.removals.Add(1)
+	return &pb.MemberRemoveResponse{}, nil
 }
 
 // recoveryWithMovedPeers returns a recovery on the host of a running member. No other member is at its listed URL, as
@@ -104,12 +114,14 @@ func (m *quorateMember) MemberList(_ context.Context, r *pb.MemberListRequest) (
 func recoveryWithMovedPeers(t *testing.T) (*recovery, *quorateMember) {
 	t.Helper()
 	s := setupWithWAL(t, "10.0.0.3", nil)
-	server := &quorateMember{}
+	var members []*pb.Member
 	for id := range uint64(3) {
-		server.members = append(server.members, &pb.Member{ID: id + 1, PeerURLs: []string{"http://" + testkit.FreeAddress(t)}})
+		members = append(members, &pb.Member{ID: id + 1, PeerURLs: []string{"http://" + testkit.FreeAddress(t)}})
 	}
+	server := &quorateMember{}
+	server.members.Store(&members)
 	fakeetcd.New(server).Listen(t, "unix", s.member.socket)
-	return &recovery{setup: s, local: localState{id: 3, cluster: 1, members: memberlist.Convert(server.members), running: true}}, server
+	return &recovery{setup: s, local: localState{id: 3, cluster: 1, members: memberlist.Convert(members), running: true}}, server
 }
 
 func TestCommandsAskTheLocalMemberWhetherItHasQuorum(t *testing.T) {
@@ -127,6 +139,12 @@ func TestCommandsAskTheLocalMemberWhetherItHasQuorum(t *testing.T) {
 			if err := check(t.Context()); strings.Contains(fmt.Sprint(err), "has quorum") != hasQuorum {
 				t.Errorf("%s, with quorum = %v: got %v", name, hasQuorum, err)
 			}
+		}
+	}
+	server.isStalled.Store(true)
+	for name, check := range checks {
+		if err := check(t.Context()); !strings.Contains(fmt.Sprint(err), "may have quorum") {
+			t.Errorf("%s, without a response: got %v", name, err)
 		}
 	}
 }
@@ -150,6 +168,26 @@ func TestRestoreIsRejectedIfQuorumReturnsDuringThePrompt(t *testing.T) {
 	}
 	err := (&restoration{recovery: r, source: Source{Fetch: fetch}}).run(t.Context())
 	testkit.Contains(t, fmt.Sprint(err), "this host's member has quorum")
+}
+
+func TestResetIsRejectedIfAHostJoinsDuringThePrompt(t *testing.T) {
+	r, server := recoveryWithMovedPeers(t)
+	all := *server.members.Load()
+	server.members.Store(new(all[2:]))
+	r.options.NoStart = false
+	r.Console = &slowConsole{duringPrompt: func() { server.members.Store(&all) }}
+	reset := testkit.Value(newReset(t.Context(), r.setup))(t)
+	r.data.member = 0 // A join plans as if the data had been moved aside.
+	testkit.Contains(t, fmt.Sprint(reset.confirm(t.Context())), "still in a cluster", "member remove 3")
+}
+
+func TestRestoreAlsoRemovesMembersThatJoinedAfterItsPlan(t *testing.T) {
+	r, server := recoveryWithMovedPeers(t)
+	r.local.members = r.local.members[2:]
+	testkit.Must(t, (&restoration{recovery: r}).removeOthers(t.Context()))
+	if n := server.removals.Load(); n != 2 {
+		t.Errorf("%d members were removed, want 2", n)
+	}
 }
 
 func TestPlanToRestoreAnEmptyKeyspaceNamesRevisionOne(t *testing.T) {

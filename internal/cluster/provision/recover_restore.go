@@ -162,12 +162,12 @@ func (r *restoration) checkOldCluster(ctx context.Context, inSource []member.Mem
 	if err := r.checkAllKnown(ctx, r.others); err != nil {
 		return err
 	}
-	return r.checkNoUnseenQuorum(ctx)
+	return r.checkCanStopOldCluster(ctx)
 }
 
-// checkNoUnseenQuorum returns an error if the local member has a quorum that the survey has not found. The command
+// checkCanStopOldCluster returns an error if the local member has a quorum that the survey has not found. The command
 // cannot shut that cluster down, because it does not know which members to remove last.
-func (r *restoration) checkNoUnseenQuorum(ctx context.Context) error {
+func (r *restoration) checkCanStopOldCluster(ctx context.Context) error {
 	if r.removesOthers {
 		return nil
 	}
@@ -201,7 +201,7 @@ func (r *restoration) run(ctx context.Context) error {
 		if err := r.Confirm(); err != nil {
 			return err
 		}
-		if err := r.checkNoUnseenQuorum(ctx); err != nil { // The quorum may have returned during the prompt.
+		if err := r.checkCanStopOldCluster(ctx); err != nil { // The quorum may have returned during the prompt.
 			return err
 		}
 		if err := r.stopOldCluster(ctx); err != nil {
@@ -392,7 +392,11 @@ func (r *restoration) writeSettings(ctx context.Context) error {
 func (r *restoration) removeOthers(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, removalTimeout)
 	defer cancel()
-	others := survey.MembersOf(r.local.members).Without(r.local.id)
+	current, err := r.runningMembers(ctx) // A host may have joined since the plan was made.
+	if err != nil {
+		return fmt.Errorf("list the members of the old cluster: %w", err)
+	}
+	others := survey.MembersOf(current).Without(r.local.id)
 	running := r.others.RunningIn(r.local.cluster).IDs()
 	down := others.Where(func(m survey.Member) bool { return !slices.Contains(running, m.ID) })
 	up := others.Where(func(m survey.Member) bool { return slices.Contains(running, m.ID) })

@@ -9,6 +9,9 @@ import (
 	"slices"
 	"strings"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
 	"kvd/internal/client/apiclient/memberlist"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
@@ -61,8 +64,8 @@ func (s setup) readLocalState(ctx context.Context) (l localState, err error) {
 		if err != nil {
 			l.damage = fmt.Errorf("it is running but does not return its member list (%w); stop it and run this command again", err)
 		}
-		if status := s.probeSelf(ctx).PeerStatus; status != nil {
-			l.removed = status.Removed
+		if own := s.probeSelf(ctx).PeerStatus; own != nil {
+			l.removed = own.Removed
 		}
 	case err != nil:
 		return l, err
@@ -100,26 +103,35 @@ func (s setup) probeSelf(ctx context.Context) survey.Member {
 }
 
 // hasLocalQuorum reports whether the local member is running, and completes a linearizable read. It may be connected to
-// members that a survey does not find, because they have moved and not yet published their addresses.
-func (s setup) hasLocalQuorum(ctx context.Context, l localState) bool {
+// members that a survey does not find, because they have moved and not yet published their addresses. A member that
+// does not respond may only be stalled, so that is an error.
+func (s setup) hasLocalQuorum(ctx context.Context, l localState) (bool, error) {
 	if !l.running {
-		return false
+		return false, nil
 	}
 	if s.member.isRunning() {
-		if err := s.member.checkQuorum(ctx); !isLearnerRejection(err) {
-			return err == nil
+		err := s.member.checkQuorum(ctx)
+		if status.Code(err) == codes.DeadlineExceeded {
+			return false, errors.New("nothing was changed: this host's member does not respond, so it may have quorum; " +
+				"stop it and run this command again")
+		}
+		if !isLearnerRejection(err) {
+			return err == nil, ctx.Err()
 		}
 	}
-	return s.probeSelf(ctx).HasQuorum
+	return s.probeSelf(ctx).HasQuorum, ctx.Err()
 }
 
 // checkNoLocalQuorum returns an error if the local member has quorum in a cluster that has other members.
 func (r *recovery) checkNoLocalQuorum(ctx context.Context) error {
-	if !r.isSoleMember() && r.hasLocalQuorum(ctx, r.local) {
-		return errors.New(`nothing was changed: the cluster is alive, because this host's member has quorum; ` +
-			`run "kvctl doctor"; to give up the other members, stop kvd on their hosts and run this command again`)
+	if r.isSoleMember() {
+		return nil
 	}
-	return nil
+	if hasQuorum, err := r.hasLocalQuorum(ctx, r.local); !hasQuorum {
+		return err
+	}
+	return errors.New(`nothing was changed: the cluster is alive, because this host's member has quorum; ` +
+		`run "kvctl doctor"; to give up the other members, stop kvd on their hosts and run this command again`)
 }
 
 // ownPeerURLs returns the peer URLs that lead to this host now. The configuration may still have an

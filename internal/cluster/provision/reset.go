@@ -25,6 +25,7 @@ import (
 // member from bootstrapping a new cluster.
 type reset struct {
 	setup
+	id      member.ID           // the member in the data directory; 0 if it cannot be identified
 	content string              // describes the member's data to the user; empty if there is none
 	others  []string            // the members that may still count this one toward quorum
 	removed map[string][]string // the configuration lines to remove, by file
@@ -56,7 +57,7 @@ func (r *reset) confirmAndRun(ctx context.Context) error {
 	}
 	r.Printf("This command will:")
 	r.show()
-	if err := r.Confirm(); err != nil {
+	if err := r.confirm(ctx); err != nil {
 		return err
 	}
 	if err := r.run(ctx); err != nil {
@@ -64,6 +65,14 @@ func (r *reset) confirmAndRun(ctx context.Context) error {
 	}
 	r.Printf("This host is no longer in a cluster. Next: kvd cluster create, or kvd cluster join TOKEN")
 	return nil
+}
+
+// confirm asks for confirmation, and checks that no host has joined the member's cluster during the prompt.
+func (r *reset) confirm(ctx context.Context) error {
+	if err := r.Confirm(); err != nil || r.content == "" {
+		return err
+	}
+	return r.inspectCluster(ctx)
 }
 
 // knownMembers returns the local member's copy of the member list, from the running member or from
@@ -83,7 +92,7 @@ func (s setup) knownMembers(ctx context.Context) (all []member.Member) {
 
 // newReset determines what a reset has to undo. It changes nothing.
 func newReset(ctx context.Context, s setup) (*reset, error) {
-	r := &reset{setup: s}
+	r := &reset{setup: s, id: s.data.member}
 	if err := r.planRemoval(); err != nil {
 		return nil, err
 	}
@@ -91,31 +100,8 @@ func newReset(ctx context.Context, s setup) (*reset, error) {
 		return r, nil
 	}
 	r.content = "the member's data"
-	all := s.knownMembers(ctx)
-	self, listed := member.Report{Members: all}.Member(s.data.member)
-	elsewhere := lostAddress(s.config.Config) && !isLoopback(self.PeerURLs) && !slices.ContainsFunc(self.PeerURLs, mayReachHost)
-	if listed && elsewhere && survey.Accepts(ctx, self.PeerURLs...) {
-		r.original = strings.Join(self.PeerURLs, ",")
-	}
-	// Neither a copy nor a removed member counts toward the cluster's quorum.
-	if listed && r.original == "" {
-		for _, m := range all {
-			if m.ID != s.data.member {
-				r.others = append(r.others, m.Name)
-			}
-		}
-	}
-	switch {
-	case !s.member.isRunning():
-		return r, nil
-	case len(all) == 0 || !s.hasData():
-		return nil, errors.New("the local member is running but did not return its member list; to reset it anyway, stop it first")
-	case len(r.others) > 0:
-		return nil, fmt.Errorf("the local member is still in a cluster with %s; run \"kvctl member remove %s\" first; "+
-			"if that cluster has lost its quorum, stop kvd here instead and run this command again",
-			strings.Join(r.others, ", "), s.data.member)
-	case s.options.NoStart:
-		return nil, errors.New("the local member is running; stop it before its data is moved aside")
+	if err := r.inspectCluster(ctx); err != nil || !s.member.isRunning() {
+		return r, err
 	}
 	return r, s.member.call(ctx, func(ctx context.Context, c *clientv3.Client) error {
 		if keys, err := c.Get(ctx, "", clientv3.WithPrefix(), clientv3.WithCountOnly(), clientv3.WithSerializable()); err == nil {
@@ -123,6 +109,38 @@ func newReset(ctx context.Context, s setup) (*reset, error) {
 		}
 		return nil
 	})
+}
+
+// inspectCluster sets others and original. It returns an error if the member is running and must not be stopped.
+func (r *reset) inspectCluster(ctx context.Context) error {
+	all := r.knownMembers(ctx)
+	self, listed := member.Report{Members: all}.Member(r.id)
+	elsewhere := lostAddress(r.config.Config) && !isLoopback(self.PeerURLs) && !slices.ContainsFunc(self.PeerURLs, mayReachHost)
+	if listed && elsewhere && survey.Accepts(ctx, self.PeerURLs...) {
+		r.original = strings.Join(self.PeerURLs, ",")
+	}
+	r.others = nil
+	// Neither a copy nor a removed member counts toward the cluster's quorum.
+	if listed && r.original == "" {
+		for _, m := range all {
+			if m.ID != r.id {
+				r.others = append(r.others, m.Name)
+			}
+		}
+	}
+	switch {
+	case !r.member.isRunning():
+		return nil
+	case len(all) == 0 || r.id == 0:
+		return errors.New("the local member is running but did not return its member list; to reset it anyway, stop it first")
+	case len(r.others) > 0:
+		return fmt.Errorf("the local member is still in a cluster with %s; run \"kvctl member remove %s\" first; "+
+			"if that cluster has lost its quorum, stop kvd here instead and run this command again",
+			strings.Join(r.others, ", "), r.id)
+	case r.options.NoStart:
+		return errors.New("the local member is running; stop it before its data is moved aside")
+	}
+	return nil
 }
 
 // planRemoval finds the lines that the commands wrote to the configuration files.
@@ -167,7 +185,7 @@ func (r *reset) show() {
 	}
 	if len(r.others) > 0 {
 		r.Printf("Warning: this member may still be in the member list of %s. Unless you have already done so, run\n"+
-			"\"kvctl member remove %s\" there.", strings.Join(r.others, ", "), r.data.member)
+			"\"kvctl member remove %s\" there.", strings.Join(r.others, ", "), r.id)
 	}
 }
 
