@@ -14,6 +14,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/grpc/metadata"
 
 	"kvd/internal/client/apiclient/memberlist"
 	"kvd/internal/cluster/survey"
@@ -85,7 +86,8 @@ func setupWithWAL(t *testing.T, address string, entries []*raftpb.Entry) setup {
 	return s
 }
 
-// quorateMember serves linearizable reads as long as hasQuorum is set.
+// quorateMember serves linearizable reads as long as hasQuorum is set. Otherwise, they time out, as they do on a member
+// that has started without quorum.
 type quorateMember struct {
 	fakeetcd.Unimplemented
 	members   atomic.Pointer[[]*pb.Member]
@@ -95,13 +97,21 @@ type quorateMember struct {
 }
 
 func (m *quorateMember) MemberList(_ context.Context, r *pb.MemberListRequest) (*pb.MemberListResponse, error) {
-	switch {
-	case r.Linearizable && m.isStalled.Load():
+	if r.Linearizable && (m.isStalled.Load() || !m.hasQuorum.Load()) {
 		return nil, context.DeadlineExceeded
-	case r.Linearizable && !m.hasQuorum.Load():
-		return nil, rpctypes.ErrGRPCNoLeader
 	}
 	return &pb.MemberListResponse{Members: *m.members.Load()}, nil
+}
+
+func (m *quorateMember) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusResponse, error) {
+	requiresLeader := metadata.ValueFromIncomingContext(ctx, rpctypes.MetadataRequireLeaderKey) != nil
+	switch {
+	case m.isStalled.Load(), requiresLeader && !m.hasQuorum.Load():
+		return nil, context.DeadlineExceeded
+	case m.hasQuorum.Load():
+		return &pb.StatusResponse{Leader: 1}, nil
+	}
+	return &pb.StatusResponse{}, nil
 }
 
 func (m *quorateMember) MemberRemove(context.Context, *pb.MemberRemoveRequest) (*pb.MemberRemoveResponse, error) {
@@ -136,7 +146,7 @@ func TestCommandsAskTheLocalMemberWhetherItHasQuorum(t *testing.T) {
 	for _, hasQuorum := range []bool{false, true} {
 		server.hasQuorum.Store(hasQuorum)
 		for name, check := range checks {
-			if err := check(t.Context()); strings.Contains(fmt.Sprint(err), "has quorum") != hasQuorum {
+			if err := check(t.Context()); strings.Contains(fmt.Sprint(err), " quorum") != hasQuorum {
 				t.Errorf("%s, with quorum = %v: got %v", name, hasQuorum, err)
 			}
 		}
