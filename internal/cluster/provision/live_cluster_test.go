@@ -93,6 +93,7 @@ type quorateMember struct {
 	members   atomic.Pointer[[]*pb.Member]
 	hasQuorum atomic.Bool
 	isStalled atomic.Bool
+	isLearner atomic.Bool
 	removals  atomic.Int32
 }
 
@@ -108,8 +109,8 @@ func (m *quorateMember) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.St
 	switch {
 	case m.isStalled.Load(), requiresLeader && !m.hasQuorum.Load():
 		return nil, context.DeadlineExceeded
-	case m.hasQuorum.Load():
-		return &pb.StatusResponse{Leader: 1}, nil
+	case m.hasQuorum.Load(), m.isLearner.Load():
+		return &pb.StatusResponse{Leader: 1, IsLearner: m.isLearner.Load()}, nil
 	}
 	return &pb.StatusResponse{}, nil
 }
@@ -156,6 +157,14 @@ func TestCommandsAskTheLocalMemberWhetherItHasQuorum(t *testing.T) {
 		if err := check(t.Context()); !strings.Contains(fmt.Sprint(err), "may have quorum") {
 			t.Errorf("%s, without a response: got %v", name, err)
 		}
+	}
+}
+
+func TestLearnerThatNamesAFailedLeaderIsNotTakenForStalled(t *testing.T) {
+	r, server := recoveryWithMovedPeers(t)
+	server.isLearner.Store(true)
+	if err := r.member.checkQuorum(t.Context()); !isLearnerRejection(err) {
+		t.Errorf("got %v, want the error that leads to a check on the peer port", err)
 	}
 }
 

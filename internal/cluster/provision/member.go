@@ -76,10 +76,13 @@ func (m localMember) members(ctx context.Context, options ...clientv3.OpOption) 
 // checkQuorum returns an error unless the member completes a linearizable read. It does not wait for a leader.
 func (m localMember) checkQuorum(ctx context.Context) error {
 	return m.call(ctx, func(ctx context.Context, c *clientv3.Client) error {
-		// A member that has had no quorum since its start holds the read instead of rejecting it.
+		// A member that has not caught up since its start holds the read instead of rejecting it.
 		status, err := pb.NewMaintenanceClient(c.ActiveConnection()).Status(ctx, &pb.StatusRequest{})
-		if err == nil && status.Leader == 0 {
+		switch {
+		case err == nil && status.Leader == 0:
 			return rpctypes.ErrNoLeader
+		case status.GetIsLearner(): // It does not campaign, so it still names a leader that has failed.
+			return rpctypes.Error(rpctypes.ErrGRPCNotSupportedForLearner)
 		}
 		ctx = clientv3.WithRequireLeader(ctx)
 		_, err = pb.NewClusterClient(c.ActiveConnection()).MemberList(ctx, &pb.MemberListRequest{Linearizable: true})
