@@ -107,8 +107,9 @@ func (o *operator) assessDamage() {
 	isIdleSpare := func(h *host) bool {
 		return h.role == spare && h.isServing() && kept.member(h) != nil && !kept.isVoter(h)
 	}
-	// A host whose addition was interrupted has never voted, so no spare is meant to take its place.
 	servingVoters := filter(kept.serving(), kept.isVoter)
+	o.result.FaultTolerance = len(servingVoters) - kept.quorum()
+	// A host whose addition was interrupted has never voted, so no spare is meant to take its place.
 	isReplaceable := func(h *host) bool { return h.role == voter && !h.isTieBreaker() && !slices.Contains(servingVoters, h) }
 	hasLostVoter := o.lacksVoter(kept) && len(servingVoters) < kept.maxVoters && slices.ContainsFunc(o.hosts, isReplaceable)
 	if o.isWorking(kept) && len(o.histories.all) == 1 && hasLostVoter && slices.ContainsFunc(o.hosts, isIdleSpare) {

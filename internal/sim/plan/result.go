@@ -12,6 +12,8 @@ type Result struct {
 	// Harms are bad outcomes that the faults alone may explain. They are failures only if a replay
 	// without an automatic mechanism avoids them.
 	Harms []Harm `json:",omitzero"`
+	// FaultTolerance is the number of voters that could still fail before the operator's repair.
+	FaultTolerance int
 	// Executed holds the steps that took place, with their actual times and hosts.
 	Executed []Step
 	// Counts has the number of each action, event, pair of mechanisms and kind of checked response.

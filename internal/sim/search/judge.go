@@ -88,7 +88,10 @@ func (run Runner) avoidedHarms(ctx context.Context, original *Run, c control) (a
 		original.Simulated += replay.Simulated
 		isComparable := replay.Failure == nil && len(replay.Executed) == len(original.Executed)
 		isWorse := slices.ContainsFunc(replay.Harms, func(h plan.Harm) bool { return !slices.Contains(original.Harms, h) })
-		avoided = slices.DeleteFunc(avoided, func(h plan.Harm) bool { return slices.Contains(replay.Harms, h) })
+		avoided = slices.DeleteFunc(avoided, func(h plan.Harm) bool {
+			// A replay may use up the spare, and still end no better.
+			return slices.Contains(replay.Harms, h) || h == plan.RedundancyLost && replay.FaultTolerance <= original.FaultTolerance
+		})
 		if !isComparable || isWorse || len(avoided) == 0 {
 			return nil, nil, nil
 		}

@@ -51,6 +51,23 @@ func TestMechanismIsBlamedOnlyIfEveryReplayWithoutItPasses(t *testing.T) {
 	}
 }
 
+func TestIdleSpareIsBlamedOnlyIfTheReplaysTolerateMoreFailures(t *testing.T) {
+	for tolerance, blamed := range []bool{false, true} {
+		runner := fakeRunner(func(r *Run) {
+			r.Counts[string(plan.AutoRejoined)] = 1
+			if r.Plan.Setup.AutoRejoin {
+				r.Harms = []plan.Harm{plan.RedundancyLost}
+			} else {
+				r.FaultTolerance = tolerance
+			}
+		})
+		run := testkit.Value(runner.Judge(t.Context(), plan.Plan{Setup: plan.Setup{AutoRejoin: true}}))(t)
+		if (run.Failure != nil) != blamed {
+			t.Errorf("the replays tolerate %d failures, and the failure is %v", tolerance, run.Failure)
+		}
+	}
+}
+
 func TestShrinkingKeepsOnlyWhatTheFailureNeeds(t *testing.T) {
 	has := func(r *Run, action plan.Action) bool {
 		return slices.ContainsFunc(r.Plan.Steps, func(s plan.Step) bool { return s.Action == action })
