@@ -230,7 +230,15 @@ func findToken(result outcome) string {
 // replaceCA follows the section "Lost CA keys". Every existing member must get its new certificates
 // before another host can join.
 func (o *operator) replaceCA(signer *host) {
-	o.execute(signer, "", "kvd cluster create --new-authority --yes")
+	const create = "kvd cluster create --new-authority --yes"
+	if strings.Contains(o.execute(signer, "", create).output, "remove the unreachable member") {
+		for _, m := range o.kept.members {
+			if !slices.ContainsFunc(o.hosts, func(h *host) bool { return h.IsOn() && h.id() == member.ID(m.ID) }) {
+				o.execute(signer, "", fmt.Sprintf("kvctl member remove %x", m.ID))
+			}
+		}
+		o.execute(signer, "", create)
+	}
 	o.issueClientCertificate(signer)
 	for _, h := range o.kept.serving() {
 		if h != signer {
