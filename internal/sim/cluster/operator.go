@@ -191,6 +191,10 @@ func (o *operator) join(h, via *host, slip plan.Slip) bool {
 		line = strings.TrimSuffix(line, " --spare")
 		result = o.execute(h, "", line)
 	}
+	if o.kept != nil && !result.ok() && strings.Contains(result.output, "raise max-learners") {
+		o.removeLostMembers(via) // The limit is 1 while another voter is down.
+		result = o.execute(h, "", line)
+	}
 	if !result.ok() {
 		return false
 	}
@@ -232,11 +236,7 @@ func findToken(result outcome) string {
 func (o *operator) replaceCA(signer *host) {
 	const create = "kvd cluster create --new-authority --yes"
 	if strings.Contains(o.execute(signer, "", create).output, "remove the unreachable member") {
-		for _, m := range o.kept.members {
-			if !slices.ContainsFunc(o.hosts, func(h *host) bool { return h.IsOn() && h.id() == member.ID(m.ID) }) {
-				o.execute(signer, "", fmt.Sprintf("kvctl member remove %x", m.ID))
-			}
-		}
+		o.removeLostMembers(signer)
 		o.execute(signer, "", create)
 	}
 	o.issueClientCertificate(signer)
@@ -244,6 +244,15 @@ func (o *operator) replaceCA(signer *host) {
 		if h != signer {
 			token := findToken(signer.run(commandTimeout, "kvctl cluster invite"))
 			o.execute(h, "", joinCommand(h, token))
+		}
+	}
+}
+
+// removeLostMembers removes the members that no host has any longer.
+func (o *operator) removeLostMembers(via *host) {
+	for _, m := range o.kept.members {
+		if !slices.ContainsFunc(o.hosts, func(h *host) bool { return h.IsOn() && h.id() == member.ID(m.ID) }) {
+			o.execute(via, "", fmt.Sprintf("kvctl member remove %x", m.ID))
 		}
 	}
 }
