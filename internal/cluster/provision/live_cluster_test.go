@@ -147,8 +147,9 @@ func TestCommandsAskTheLocalMemberWhetherItHasQuorum(t *testing.T) {
 	for _, hasQuorum := range []bool{false, true} {
 		server.hasQuorum.Store(hasQuorum)
 		for name, check := range checks {
-			if err := check(t.Context()); strings.Contains(fmt.Sprint(err), " quorum") != hasQuorum {
-				t.Errorf("%s, with quorum = %v: got %v", name, hasQuorum, err)
+			got := fmt.Sprint(check(t.Context()))
+			if strings.Contains(got, "has quorum") != hasQuorum || strings.Contains(got, "may have quorum") {
+				t.Errorf("%s, with quorum = %v: got %v", name, hasQuorum, got)
 			}
 		}
 	}
