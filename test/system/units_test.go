@@ -64,10 +64,11 @@ func (h *host) checkRestartRemedy() {
 // checkMemberWithoutGroup starts a process with the groups that the unit of 1.11 gives it.
 func (h *host) checkMemberWithoutGroup() {
 	const asEtcd = "[Service]\nUser=etcd\nGroup=etcd\nRuntimeDirectory=aws\n"
-	h.write(serviceDropIn, asEtcd+"SupplementaryGroups=\n")
-	h.run("useradd -r etcd; chmod -R o+rX /etc/kvd; systemctl daemon-reload; systemctl restart kvd")
+	const withoutGroup = "/etc/systemd/system/kvd.service.d/zz-kvd-restart.conf" // hides the generated drop-in
 	h.write(serviceDropIn, asEtcd)
-	h.upgradeRestarts("systemctl daemon-reload; /usr/libexec/kvd-restart false")
+	h.write(withoutGroup, "")
+	h.run("useradd -r etcd; chmod -R o+rX /etc/kvd; systemctl daemon-reload; systemctl restart kvd")
+	h.upgradeRestarts("rm " + withoutGroup + "; systemctl daemon-reload; /usr/libexec/kvd-restart false")
 }
 
 // checkHooksIgnoreEnvironment hides systemctl from the service, which then cannot query systemd.

@@ -75,8 +75,10 @@ func (s Service) applySocketFile(u *socketUnit, file string, packaged bool) {
 
 // User returns the name of the user that the service runs as. It returns "" if the service is not
 // installed or sets no user.
-func (s Service) User() (name string) {
-	for _, setting := range s.settings(s.unitFiles(s.unit())...) {
+func (s Service) User() string { return s.userOf(s.unit()) }
+
+func (s Service) userOf(unit string) (name string) {
+	for _, setting := range s.settings(s.unitFiles(unit)...) {
 		if setting.Section == "Service" && setting.Name == "User" {
 			name = setting.Value
 		}

@@ -23,8 +23,9 @@ import (
 // The request is one line. The response is text for the operator, followed by the line responseOK
 // if the request succeeded. Running members of every version since 1.8 rely on this protocol.
 const (
-	restartSocket = "/run/kvd-restart.sock"
-	restartGroup  = "kvd-restart"
+	restartSocket      = "/run/kvd-restart.sock"
+	restartSocketOwner = "kvd"
+	restartGroup       = "kvd-restart"
 
 	requestCheck        = "check\n"
 	requestRestart      = "restart\n"
@@ -56,7 +57,8 @@ func request(ctx context.Context, line string) error {
 	defer cancel()
 	conn, err := new(net.Dialer).DialContext(ctx, "unix", restartSocket)
 	if errors.Is(err, fs.ErrPermission) {
-		return fmt.Errorf("%w: %w; add SupplementaryGroups=%s to the service, and restart it with systemctl",
+		return fmt.Errorf("%w: %w; the service lacks the socket's group; run: groupadd -rf %s && systemctl daemon-reload && "+
+			"systemctl restart kvd-restart.socket; then restart the service with systemctl",
 			ErrNoResponse, err, restartGroup)
 	}
 	if err != nil {

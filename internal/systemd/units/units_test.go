@@ -186,13 +186,38 @@ func TestOnlyServiceWithSocketUnitsGetsHooks(t *testing.T) {
 	}
 }
 
-func TestCopyOfOlderUnitGetsGroupAndLosesRootHook(t *testing.T) {
+func TestCopyOfOlderUnitGetsRestartSocketAndLosesRootHook(t *testing.T) {
 	text := serviceDropIn(t, "kvd@east.service", map[string]string{
 		adminDir + "/kvd@.service": "[Service]\nExecStopPost=-+/usr/bin/kvd systemd after-stop %n\nExecStopPost=/bin/own\n",
 	})
-	testkit.Contains(t, text, "Wants=kvd-restart.socket\n", "SupplementaryGroups=kvd-restart\n")
+	testkit.Contains(t, text, "Wants=kvd-restart.socket\n", "After=kvd-restart.socket\n")
 	if !strings.HasSuffix(text, "\nExecStopPost=\nExecStopPost=/bin/own\n") {
 		t.Errorf("got\n%s", text)
+	}
+}
+
+func TestOnlyAnotherUserGetsTheGroupAndOnlyIfItExists(t *testing.T) {
+	const withGroup, withoutGroup = "kvd:x:9:\nkvd-restart:x:8:\n", "kvd:x:9:\nold-kvd-restart:x:8:\n"
+	for _, c := range []struct{ groups, unit, user, want string }{
+		{withGroup, "kvd.service", "kvd", ""},
+		{withGroup, "kvd.service", "etcd", "kvd.service.d"},
+		{withGroup, "kvd@.service", "etcd", "kvd@.service.d"},
+		{withGroup, "kvd@east.service", "etcd", "kvd@east.service.d"},
+		{withGroup, "kvd-backup.service", "etcd", ""},
+		{withoutGroup, "kvd.service", "etcd", ""},
+	} {
+		root := newRoot(t, map[string]string{
+			"/etc/group":                          c.groups,
+			adminDir + "/" + c.unit + ".d/a.conf": "[Service]\nUser=" + c.user + "\n",
+		})
+		testkit.Must(t, generate(root, root+generatorDir, "/usr/bin/kvd"))
+		got := ""
+		for _, path := range testkit.Value(filepath.Glob(root + generatorDir + "/*/" + groupDropIn))(t) {
+			got += filepath.Base(filepath.Dir(path))
+		}
+		if got != c.want {
+			t.Errorf("%+v: got %q", c, got)
+		}
 	}
 }
 
