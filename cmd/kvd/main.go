@@ -169,10 +169,7 @@ func runDaemon(f frontend, args []string, out, errs io.Writer) int {
 	version, commit := kvd.Release(version, commit)
 	log.Info("starting kvd", "version", version, "commit", commit, "etcd-version", member.EtcdVersion, "config-file", c.File)
 	if err := units.CheckInherited(ctx); err != nil {
-		if !errors.Is(err, units.ErrNoResponse) {
-			err = &daemon.ConfigError{Err: err}
-		}
-		return reportExit(ctx, fmt.Errorf("check the inherited sockets: %w", err), log, errs)
+		return reportExit(ctx, fmt.Errorf("check the inherited sockets: %w", &daemon.ConfigError{Err: err}), log, errs)
 	}
 	err = daemon.Run(ctx, daemon.Inputs{
 		Config: c, Logger: log, Version: version, Commit: commit, Notifier: systemd.NewNotifier(),

@@ -96,15 +96,34 @@ func (s Service) settings(files ...string) (all []systemd.Setting) {
 }
 
 // unitFiles returns a unit's file followed by its drop-ins, in the order in which systemd applies
-// them.
-func (s Service) unitFiles(unit string) (files []string) {
+// them. It omits the files that generators and systemd itself have written.
+func (s Service) unitFiles(unit string) []string { return s.unitFilesIn(unitDirs(), unit) }
+
+// declared returns the settings in all files of a unit, for a caller that cannot query systemd. Each
+// setting has the values that follow its last empty assignment.
+func (s Service) declared(unit string) Properties {
+	dirs := slices.Concat([]string{adminDir + ".control", runtimeDir + ".control", "/run/systemd/transient"},
+		unitDirs(), []string{"/lib/systemd/system", generatorDir})
+	p := Properties{}
+	for _, setting := range s.settings(s.unitFilesIn(dirs, unit)...) {
+		if setting.Value == "" {
+			delete(p, setting.Name)
+		} else {
+			p[setting.Name] = append(p[setting.Name], setting.Value)
+		}
+	}
+	return p
+}
+
+func (s Service) unitFilesIn(dirs []string, unit string) (files []string) {
 	names := []string{unit}
 	if prefix, _, ok := strings.Cut(unit, "@"); ok {
 		names = append(names, prefix+"@"+filepath.Ext(unit))
 	}
-	dropIns := map[string]string{} // by base name
+	names = append(names, strings.TrimPrefix(filepath.Ext(unit), ".")) // service.d applies to every service.
+	dropIns := map[string]string{}                                     // by base name
 	for _, name := range names {
-		for _, dir := range unitDirs() {
+		for _, dir := range dirs {
 			if files == nil && vfs.Exists(s.root+filepath.Join(dir, name)) {
 				files = []string{filepath.Join(dir, name)}
 			}

@@ -11,6 +11,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
@@ -48,6 +49,22 @@ func ServiceOf(file string) (Service, bool) {
 	}
 	s, err := ParseService("kvd@" + name + ".service")
 	return s, err == nil
+}
+
+// ownCgroups returns the content of /proc/self/cgroup, or "" if that is unreadable.
+func ownCgroups() string {
+	groups, _ := os.ReadFile("/proc/self/cgroup")
+	return string(groups)
+}
+
+var serviceInCgroup = regexp.MustCompile(`(?m)^\d+:(?:name=systemd)?:.*/([^/\n]+\.service)(?:/|$)`)
+
+// serviceIn returns the innermost service in the result of ownCgroups, or "" if there is none.
+func serviceIn(cgroups string) string {
+	if found := serviceInCgroup.FindAllStringSubmatch(cgroups, -1); found != nil {
+		return found[len(found)-1][1] // The unified hierarchy is listed last.
+	}
+	return ""
 }
 
 // Name returns the name that operators type: "kvd" or "kvd@NAME".

@@ -231,35 +231,75 @@ func TestSocketsNeedTheMountsOfTheirService(t *testing.T) {
 	}
 }
 
-func TestSocketMustBeAsRestrictedAsItsService(t *testing.T) {
-	parse := func(text string) Properties {
-		p := Properties{}
-		for setting := range strings.SplitSeq(text, ";") {
-			name, value, _ := strings.Cut(setting, "=")
-			p[name] = append(p[name], value)
-		}
-		return p
-	}
+func TestSocketIsRejectedOnlyIfItAdmitsExcludedClients(t *testing.T) {
 	const (
-		lists  = "IPAddressDeny=0.0.0.0/0 ::/0;IPAddressAllow=10.0.0.0/8"
-		remedy = "IPAddressDeny=0.0.0.0/0 ::/0;IPAddressAllow=;IPAddressAllow=10.0.0.0/8"
+		accepted, warned, rejected = "accepted", "warned", "rejected"
+
+		list = "IPAddressDeny=any\nIPAddressAllow=localhost 10.0.0.0/8\n"
 	)
-	for _, c := range []struct{ service, socket, want string }{
-		{"PrivateNetwork=no;IPAddressDeny=;RestrictNetworkInterfaces=", "", ""},
-		{"IPAddressAllow=10.0.0.0/8", "", ""},
-		{lists, "", remedy},
-		{lists, "IPAddressDeny=::/0;IPAddressDeny=0.0.0.0/0;IPAddressAllow=10.1.0.0/16", ""},
-		{lists, "IPAddressDeny=0.0.0.0/0", remedy},
-		{lists, "IPAddressDeny=0.0.0.0/0 ::/0;IPAddressAllow=10.0.0.0/7", remedy},
-		{"IPAddressDeny=[unprintable]", "IPAddressDeny=[unprintable]", "IPAddressDeny=[unprintable];IPAddressAllow="},
-		{"PrivateNetwork=yes", "PrivateNetwork=no", "PrivateNetwork=yes"},
-		{"NetworkNamespacePath=/run/netns/a", "NetworkNamespacePath=/run/netns/b", "NetworkNamespacePath=/run/netns/a"},
-		{"IPIngressFilterPath=/sys/fs/bpf/a", "", "IPIngressFilterPath=/sys/fs/bpf/a"},
-		{"RestrictNetworkInterfaces=~lo eth0", "RestrictNetworkInterfaces=~eth0 lo", ""},
-		{"RestrictNetworkInterfaces=lo", "RestrictNetworkInterfaces=~lo", "RestrictNetworkInterfaces=lo"},
+	for name, c := range map[string]struct{ listen, service, socket, slice, want string }{
+		"no list":                     {"2379", "IPAddressAllow=10.0.0.0/8", "", "", accepted},
+		"a list":                      {"10.0.0.1:2379", list, "", "", rejected},
+		"only localhost":              {"2379", "IPAddressDeny=any\nIPAddressAllow=localhost", "", "", rejected},
+		"one denied host":             {"2379", "IPAddressDeny=192.0.2.7", "", "", rejected},
+		"the upper half of a range":   {"2379", "IPAddressDeny=10.0.0.0/8\nIPAddressAllow=10.0.0.0/9", "", "", rejected},
+		"allowed again":               {"2379", "IPAddressDeny=10.0.0.0/8\nIPAddressAllow=10.0.0.0/9 10.128.0.0/9", "", "", accepted},
+		"a list that is reset":        {"2379", list + "IPAddressDeny=", "", "", accepted},
+		"the list of a parent slice":  {"2379", "Slice=closed-kvd.slice", "", "", rejected},
+		"the list of a shared slice":  {"2379", "", "", list, accepted},
+		"beyond a shared slice":       {"2379", list, "", "IPAddressDeny=192.0.2.0/24", rejected},
+		"the same list":               {"2379", list, list, "", accepted},
+		"a wider list of its own":     {"2379", list, list + "IPAddressAllow=192.0.2.0/24", "", warned},
+		"an ineffective list":         {"2379", list, "IPAddressAllow=10.0.0.0/8", "", rejected},
+		"a list without clients":      {"2379", list, "IPAddressDeny=multicast", "", rejected},
+		"loopback":                    {"127.0.0.1:2379", list + "RestrictNetworkInterfaces=lo", "", "", accepted},
+		"loopback and another":        {"[::1]:2379", list, "ListenStream=[fd00::1]:2379", "", rejected},
+		"a Unix socket":               {"/run/a.sock", list, "", "", accepted},
+		"another family":              {"10.0.0.1:2379", "IPAddressDeny=::/0", "", "", accepted},
+		"multicast and link-local":    {"2379", "IPAddressDeny=multicast link-local", "", "", accepted},
+		"a link-local socket":         {"169.254.1.1:2379", "IPAddressDeny=169.254.2.0/24", "", "", rejected},
+		"a private network":           {"2379", "PrivateNetwork=yes", "", "", accepted},
+		"a private network with list": {"2379", list + "PrivateNetwork=yes", "", "", warned},
+		"no traffic at all":           {"2379", "IPAddressDeny=any", "", "", warned},
+		"a namespace":                 {"2379", "NetworkNamespacePath=/run/netns/a", "", "", accepted},
+		"an egress filter":            {"2379", "IPEgressFilterPath=/sys/fs/bpf/a", "", "", accepted},
+		"an ingress filter":           {"2379", "IPIngressFilterPath=/sys/fs/bpf/a", "", "", warned},
 	} {
-		if got := strings.Join(lackingRestrictions(parse(c.service), parse(c.socket)), ";"); got != c.want {
-			t.Errorf("service %q, socket %q: got %q, want %q", c.service, c.socket, got, c.want)
+		t.Run(name, func(t *testing.T) {
+			compare := func(added string) ([]string, error) {
+				s := Service{root: newRoot(t, map[string]string{
+					adminDir + "/kvd.service":                   "[Service]\n" + c.service,
+					adminDir + "/closed.slice":                  "[Slice]\n" + list,
+					adminDir + ".control/system.slice.d/a.conf": "[Slice]\n" + c.slice,
+					ownDropIn: "[Socket]\nListenStream=\nListenStream=" + c.listen + "\n" + c.socket + "\n" + added,
+				})}
+				return s.compareRestrictions(t.Context(), s.showFromFiles)
+			}
+			warnings, err := compare("")
+			if (err != nil) != (c.want == rejected) || (warnings != nil) != (c.want == warned) {
+				t.Fatalf("got %v and the warnings %q, want: %s", err, warnings, c.want)
+			}
+			if err != nil {
+				_, remedy, _ := strings.Cut(err.Error(), "these lines: ")
+				if warnings, err := compare(strings.ReplaceAll(remedy, ", ", "\n")); warnings != nil || err != nil {
+					t.Errorf("after the remedy %q: got %v and the warnings %q", remedy, err, warnings)
+				}
+			}
+		})
+	}
+}
+
+func TestServiceIsFoundInItsCgroup(t *testing.T) {
+	for cgroups, want := range map[string]string{
+		"0::/system.slice/kvd.service\n":                                      "kvd.service",
+		"0::/system.slice/system-kvd.slice/kvd@a.service/payload\n":           "kvd@a.service",
+		"0::/user.slice/user@7.service/app.slice/own.service\n":               "own.service",
+		"4:memory:/outer.service\n1:name=systemd:/system.slice/own.service\n": "own.service",
+		"1:name=systemd:/outer.service\n0::/system.slice/own.service\n":       "own.service",
+		"0::/\n": "",
+	} {
+		if got := serviceIn(cgroups); got != want {
+			t.Errorf("%q: got %q, want %q", cgroups, got, want)
 		}
 	}
 }
