@@ -14,6 +14,7 @@ import (
 	"kvd/internal/daemon/logging"
 	"kvd/internal/proxy/tcpproxy"
 	"kvd/internal/systemd"
+	"kvd/internal/systemd/units"
 )
 
 // newGatewayCommand returns "kvd gateway", which has the flags of etcd's gateway. "kvd gateway
@@ -76,6 +77,7 @@ func runGateway(t *tool, o tcpproxy.Options) error {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	manager := systemd.NewNotifier()
+	defer units.ExtendDefaultTimeout(ctx, manager)()
 	n := tcpproxy.NewNotifier(manager, log.Logger)
 	version, commit := kvd.Release(version, commit)
 	log.Info("starting kvd gateway", "version", version, "commit", commit, "listen-addr", o.Listen)

@@ -28,10 +28,7 @@ func TestGatewayNotifiesSystemd(t *testing.T) {
 	member := launch(t, command(t, nil, append(flags(t.TempDir()), "--listen-client-urls=http://"+place)...))
 	member.client(t)
 	p.signal(t, syscall.SIGHUP)
-	before = append(before, m.expect(t, "READY=1\nSTATUS=gateway, 1 of 1 endpoints active")...)
-	if strings.Contains(strings.Join(before, "\n"), "EXTEND_TIMEOUT_USEC=") {
-		t.Errorf("the gateway extended the start timeout: %q", before)
-	}
+	m.expect(t, "READY=1\nSTATUS=gateway, 1 of 1 endpoints active")
 	m.expect(t, "WATCHDOG=1")
 	p.awaitLine(t, "activated")
 

@@ -168,11 +168,13 @@ func runDaemon(f frontend, args []string, out, errs io.Writer) int {
 	defer s.release()
 	version, commit := kvd.Release(version, commit)
 	log.Info("starting kvd", "version", version, "commit", commit, "etcd-version", member.EtcdVersion, "config-file", c.File)
+	notifier := systemd.NewNotifier()
+	defer units.ExtendDefaultTimeout(ctx, notifier)()
 	if err := units.CheckInherited(ctx); err != nil {
 		return reportExit(ctx, fmt.Errorf("check the inherited sockets: %w", &daemon.ConfigError{Err: err}), log, errs)
 	}
 	err = daemon.Run(ctx, daemon.Inputs{
-		Config: c, Logger: log, Version: version, Commit: commit, Notifier: systemd.NewNotifier(),
+		Config: c, Logger: log, Version: version, Commit: commit, Notifier: notifier,
 		Reload: s.reload, RestartRequests: s.restart, CheckUnit: units.RequestCheck, RestartUnit: units.RequestRestart,
 		VerifyBackup: verifyBackupArgs,
 	})

@@ -42,8 +42,7 @@ func (s *managerStatus) set(text string) {
 	s.notify.Status(text) //nolint:errcheck // see above
 }
 
-// stopStep reports a step of the shutdown and extends the service manager's stop timeout. The start
-// timeout is never extended, because a start can wait for other hosts indefinitely.
+// stopStep reports a step of the shutdown and extends the service manager's stop timeout.
 func (s *managerStatus) stopStep(text string) {
 	s.set(text)
 	s.notify.ExtendTimeout(stopTimeoutExtension) //nolint:errcheck // see above

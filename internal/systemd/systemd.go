@@ -11,6 +11,7 @@ import (
 	"os"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/coreos/go-systemd/v22/daemon"
@@ -19,12 +20,13 @@ import (
 // Notifier sends the state of the process to systemd, as sd_notify(3) does. The zero value
 // sends nothing.
 type Notifier struct {
-	socket string // path, or "@name" in the abstract namespace
+	socket string       // path, or "@name" in the abstract namespace
+	ready  *atomic.Bool // Ready has been called on this Notifier or on a copy
 }
 
 // NewNotifier returns a Notifier for the socket that NOTIFY_SOCKET names.
 func NewNotifier() Notifier {
-	return Notifier{socket: os.Getenv("NOTIFY_SOCKET")}
+	return Notifier{socket: os.Getenv("NOTIFY_SOCKET"), ready: new(atomic.Bool)}
 }
 
 // Supervised reports whether systemd runs the process as a service and receives its notifications.
@@ -32,6 +34,9 @@ func (n Notifier) Supervised() bool { return n.socket != "" }
 
 // Ready reports that startup or a reload is complete.
 func (n Notifier) Ready(status string) error {
+	if n.Supervised() {
+		n.ready.Store(true)
+	}
 	return n.send("READY=1", statusLine(status))
 }
 
@@ -56,6 +61,9 @@ func (n Notifier) Stopping(status string) error {
 func (n Notifier) ExtendTimeout(d time.Duration) error {
 	return n.send("EXTEND_TIMEOUT_USEC=" + strconv.FormatInt(d.Microseconds(), 10))
 }
+
+// Starting reports whether systemd is still waiting for Ready.
+func (n Notifier) Starting() bool { return n.Supervised() && !n.ready.Load() }
 
 // Alive resets the watchdog.
 func (n Notifier) Alive() error { return n.send("WATCHDOG=1") }

@@ -4,9 +4,64 @@ import (
 	"context"
 	"slices"
 	"strings"
+	"sync"
+	"time"
 
+	"kvd/internal/base/clock"
 	"kvd/internal/state/member"
+	"kvd/internal/systemd"
 )
+
+const (
+	startExtension    = 30 * time.Second
+	extensionInterval = time.Second
+	// timeoutQueryLimit is how long setsStartTimeout waits for systemd. D-Bus may not respond yet during a boot.
+	timeoutQueryLimit = 5 * time.Second
+)
+
+// ExtendDefaultTimeout keeps systemd's default timeout from ending the start of this process, which may
+// have to wait for other hosts. A timeout that the unit sets itself stays in effect. The caller must call stop.
+func ExtendDefaultTimeout(ctx context.Context, n systemd.Notifier) (stop func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	var extending sync.WaitGroup
+	extending.Go(func() {
+		if !n.Starting() || setsStartTimeout(ctx, ownCgroups()) {
+			return
+		}
+		for range clock.NowAndEvery(ctx, extensionInterval) {
+			if !n.Starting() {
+				return
+			}
+			n.ExtendTimeout(startExtension) //nolint:errcheck // it is repeated
+		}
+	})
+	return func() {
+		cancel()
+		extending.Wait()
+	}
+}
+
+// setsStartTimeout reports whether the service in the given cgroups is known to set its start timeout.
+// The unit files also show a timeout that equals the default, and systemd also knows the files that
+// this process cannot read.
+func setsStartTimeout(ctx context.Context, cgroups string) bool {
+	unit := serviceIn(cgroups)
+	declared := Service{}.declared(unit)
+	manager := "--system"
+	switch {
+	case unit == "":
+		return false
+	case strings.Contains(cgroups, "/user@"):
+		manager = "--user"
+	case declared["TimeoutStartSec"] != nil || declared["TimeoutSec"] != nil:
+		return true
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeoutQueryLimit)
+	defer cancel()
+	own, ownErr := Systemctl(ctx, manager, "show", "--value", "--property=TimeoutStartUSec", unit)
+	usual, usualErr := Systemctl(ctx, manager, "show", "--value", "--property=DefaultTimeoutStartUSec")
+	return ownErr == nil && usualErr == nil && own != usual
+}
 
 // SyncSockets runs before every start of a service that has socket units. It reopens the sockets in use
 // whose addresses differ from the configuration, and returns their names. The other sockets stay open
