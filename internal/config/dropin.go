@@ -17,6 +17,21 @@ const DropInVariable = "KVD_CONFIG_NEEDS_1_12"
 // DropInDir returns the directory whose *.toml files are read together with a configuration file.
 func DropInDir(file string) string { return file + ".d" }
 
+// ClusterFile returns the path of the drop-in file that "kvd cluster" writes for a configuration file.
+func ClusterFile(file string) string { return filepath.Join(DropInDir(file), "cluster.toml") }
+
+// overridesClusterFile reports whether a value in another file takes precedence over the one in ClusterFile.
+// The member's identity and its TLS settings never yield, because an old template could restore others.
+func overridesClusterFile(option, value string) bool {
+	switch option {
+	case "auto-compaction-retention", "auto-compaction-mode", "auto-rejoin", "autopilot", "dead-after", "spare", "leader-priority":
+		return true
+	case "listen-client-urls", "advertise-client-urls":
+		return !strings.Contains(value, "http://")
+	}
+	return false
+}
+
 // Preview is like LoadForTools for a configuration file, as if the files in texts had that content.
 // They may be the file itself and its drop-in files, and need not exist yet.
 func Preview(file string, environ []string, texts map[string][]byte) (*Config, error) {
@@ -55,7 +70,7 @@ func hasDropIns(file string) bool {
 }
 
 // parseFiles applies the options in a configuration file, whose content is data, and in its drop-in
-// files. The files form one layer, in which none overrides another; see assignFromFile.
+// files. The files form one layer; see assignFromFile.
 func (l *loader) parseFiles(read ReadFile, name string, data []byte) {
 	l.config.File = name
 	l.parseFile(name, data)
@@ -64,7 +79,11 @@ func (l *loader) parseFiles(read ReadFile, name string, data []byte) {
 		l.rejectFile(atFile(DropInDir(name), position{}).newError("", fmt.Sprintf("cannot read the directory: %v", err), ""))
 	}
 	l.config.DropIns = slices.Compact(slices.Sorted(slices.Values(append(found, l.previewed...))))
-	for _, path := range l.config.DropIns {
+	ordered := slices.Clone(l.config.DropIns)
+	if at := slices.Index(ordered, ClusterFile(name)); at >= 0 { // It goes last, because it may yield to the others.
+		ordered = append(slices.Delete(ordered, at, at+1), ClusterFile(name))
+	}
+	for _, path := range ordered {
 		from := atFile(path, position{})
 		data, err := read(path)
 		if err != nil {

@@ -54,6 +54,46 @@ func TestErrorInDropInFileNamesThatFile(t *testing.T) {
 	}
 }
 
+func TestOnlyDefaultsInTheClusterFileYield(t *testing.T) {
+	const cluster = `auto-compaction-retention = "1h"
+auto-rejoin = true
+advertise-client-urls = "https://10.0.0.1:2379"
+listen-client-urls = "https://10.0.0.1:2379"
+name = "one"
+auto-tls = true
+`
+	for _, c := range []struct {
+		Setting
+		yields bool
+	}{
+		{Setting{"auto-compaction-retention", "24h"}, true},
+		{Setting{"auto-compaction-retention", "0"}, true},
+		{Setting{"auto-rejoin", "false"}, true},
+		{Setting{"advertise-client-urls", "https://one.example:2379"}, true},
+		{Setting{"listen-client-urls", "HTTP://10.0.0.1:2379"}, false},
+		{Setting{"name", "two"}, false},
+	} {
+		for suffix, file := range map[string]string{
+			"":          withDropIns(t, c.String(), map[string]string{"cluster.toml": cluster}),
+			".d/z.toml": withDropIns(t, "", map[string]string{"cluster.toml": cluster, "z.toml": c.String()}),
+		} {
+			args := []string{"--config-file=" + file}
+			report, status := Check(args, nil, os.ReadFile, nil)
+			testkit.Contains(t, report, file+suffix+":1:1", ClusterFile(file)+":", c.Name)
+			if (status == 0) != c.yields {
+				t.Fatalf("%v: status %d\n%s", c, status, report)
+			}
+			if !c.yields {
+				continue
+			}
+			loaded := testkit.Value(Load(args, nil, os.ReadFile))(t)
+			if got, from := valueOf(t, loaded, c.Name), loaded.Sources()[c.Name]; got != c.Value || from != file+suffix {
+				t.Errorf("%v: got %s from %s", c, got, from)
+			}
+		}
+	}
+}
+
 func TestDanglingLinksToDropInFilesAreErrors(t *testing.T) {
 	for _, link := range []string{".d/a.toml", ".d"} {
 		file := withDropIns(t, "", nil)

@@ -91,16 +91,20 @@ func (l *loader) fromFile(name, key string, v any, from location) {
 	l.assignFromFile(o, text, from)
 }
 
-// assignFromFile sets an option from a file. Several files may set an option only to the same value.
-// If one of them took precedence, an edit of the other would have no effect.
+// assignFromFile sets an option from a file. If an earlier file has set it to a different value, an edit
+// of one of the two would have no effect. That is an error, or a warning if ClusterFile yields.
 func (l *loader) assignFromFile(o *option, text string, from location) {
 	earlier := l.places[o.name]
 	was := o.value.text()
 	isRepeated := earlier.Layer == FromFile && earlier.file != from.file && !l.bad[o.name]
-	l.assign(o, text, from, func(err error) string {
-		return fmt.Sprintf("invalid value %q: %v", o.redact(text), err)
-	})
-	if isRepeated && !l.bad[o.name] && o.value.text() != was {
+	describe := func(err error) string { return fmt.Sprintf("invalid value %q: %v", o.redact(text), err) }
+	l.assign(o, text, from, describe)
+	switch {
+	case !isRepeated || l.bad[o.name] || o.value.text() == was:
+	case from.file == ClusterFile(l.config.File) && overridesClusterFile(o.name, was):
+		l.assign(o, was, earlier, describe)
+		l.config.warn("%s: %s overrides the value in %s; remove one of the two settings", earlier.Place, o.name, from.Place)
+	default:
 		l.bad[o.name] = true
 		l.errs = append(l.errs, from.newError(o.name, "set to a different value in "+earlier.Place,
 			"remove one of the two settings"))

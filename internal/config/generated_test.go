@@ -226,7 +226,7 @@ certificates among them. The [rarely needed](#rarely-needed) options are listed 
   string such as ` + "`\"2GiB\"`" + `.
 - **Drop-in files** are the ` + "`*.toml`" + ` files in the directory that has the file's name plus ` + "`.d`" + `, such as
   ` + "`" + DropInDir(DefaultFile) + "`" + `. kvd reads them together with the file. An option that has different values in two
-  files is an error.
+  files is an error, except that the [defaults of ` + "`kvd cluster`" + `](../guides/configuration.md#drop-in-files) yield.
 - **Flags** use etcd's syntax: ` + "`--flag value`" + ` or ` + "`--flag=value`" + `, with one or two dashes.
   Boolean flags must be written as ` + "`--flag`" + ` or ` + "`--flag=false`" + `.
 - **Environment variables** that are empty are treated as unset. kvd ignores ` + "`ETCD_…`" + ` variables and warns about them,

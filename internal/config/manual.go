@@ -108,7 +108,8 @@ func FilePage() string {
 		"also accept an integer.\nA size is an integer number of bytes or a string such as \"2GiB\"."))
 	p.Paragraph(roff.Escape("kvd also reads the *.toml files in the directory that has the file's name " +
 		"plus .d, such as " + DropInDir(DefaultFile) + ", where \"kvd cluster\"\n" +
-		"writes its settings. An option that has different values in two files is an error."))
+		"writes its settings. An option that has different values in two files is an error. Only that command's\n" +
+		"defaults, such as the retention, yield to another file, with a warning."))
 	p.Paragraph(roff.Escape("The path of a certificate or key, including the keys in auth-token, " +
 		"may be written as \"credential:NAME\". It then refers to the credential that\n" +
 		"systemd passes with LoadCredential=NAME:... in the unit."))

@@ -201,6 +201,9 @@ func (p *process) reload(ctx context.Context, next Reload, r role) (line string)
 			systemd.Message(systemd.MessageReloadRejected), slog.Any("error", next.Err))
 		return line
 	}
+	for _, w := range next.Config.Warnings {
+		p.logger.Warn(w)
+	}
 	p.tls.reload(ctx, next.Config)
 	_, needRestart := config.Changes(p.in.Config, next.Config)
 	changed := []string{}

@@ -25,9 +25,6 @@ const (
 	bootstrappedComment = `There is a cluster: without its data this member founds no other one.`
 )
 
-// clusterFile is the name of the drop-in file that the commands write.
-const clusterFile = "cluster.toml"
-
 // configFile holds the member's configuration and the planned changes to it.
 //
 // The commands keep their settings in a drop-in file, so that configuration management can own the
@@ -49,7 +46,7 @@ type configFile struct {
 // fileTexts maps the paths of configuration files to their contents.
 type fileTexts map[string][]byte
 
-func (f *configFile) ownPath() string { return filepath.Join(config.DropInDir(f.path), clusterFile) }
+func (f *configFile) ownPath() string { return config.ClusterFile(f.path) }
 
 // isNew reports whether the main file is missing from the packaged configuration directory. It then
 // counts as empty, because the file of a service instance may not exist yet.
