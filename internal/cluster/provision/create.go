@@ -167,7 +167,7 @@ func (c creation) install(ctx context.Context, first bool) error {
 	if addsRetention && !first && c.member.isRunning() {
 		c.Printf("Auto-compaction takes effect, and is passed to joining hosts, after the member's next restart.")
 	}
-	if err := c.config.commit(createdComment); err != nil {
+	if err := c.commitSettings(createdComment); err != nil {
 		return err
 	}
 	return c.start(ctx, startTimeout)

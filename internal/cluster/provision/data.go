@@ -35,6 +35,8 @@ type dataDirectory struct {
 	member    member.ID // the member that the data belongs to; 0 if there is no data
 	damage    error     // why the WAL does not identify the member; nil if it does or if there is none
 	created   bool      // prepare created the directory
+	// startsOver is true if the service's record describes other data, which the plan gives up.
+	startsOver bool
 }
 
 // open inspects the directory without changing it. The caller must call close even if open fails.

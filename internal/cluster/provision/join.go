@@ -379,7 +379,7 @@ func (j *join) install(ctx context.Context, response *pki.JoinResponse) error {
 	if !j.hasData() && !j.configured() {
 		j.Printf("To undo this, run \"kvctl member remove %s\" and then %q.", response.Member, j.options.resetCommand())
 	}
-	if err := j.config.commit(joinedComment); err != nil {
+	if err := j.commitSettings(joinedComment); err != nil {
 		return err
 	}
 	if !response.IsVoter {

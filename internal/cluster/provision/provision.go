@@ -22,6 +22,7 @@ import (
 
 	"kvd/internal/base/clock"
 	"kvd/internal/config"
+	"kvd/internal/daemon/record"
 	"kvd/internal/pki"
 	"kvd/internal/replica/bootstrap"
 	"kvd/internal/systemd/units"
@@ -117,7 +118,8 @@ func planSetup(ctx context.Context, o *Options, c Console, plan func(setup) (act
 		problems = append(problems, more...)
 	}
 	if errors.Join(problems...) == nil {
-		problems = append(problems, s.config.checkWritable(), s.checkSockets(ctx))
+		run, err = s.planStartOver(run)
+		problems = append(problems, err, s.config.checkWritable(), s.checkSockets(ctx))
 	}
 	if err := errors.Join(problems...); err != nil {
 		s.data.close()
@@ -129,6 +131,48 @@ func planSetup(ctx context.Context, o *Options, c Console, plan func(setup) (act
 		}
 		return run(ctx)
 	}}, nil
+}
+
+// planStartOver compares the planned member with the service's record. If the record would keep a new
+// member from starting, it returns an action that offers to discard the record, and then calls run.
+func (s setup) planStartOver(run action) (action, error) {
+	planned, err := s.config.preview()
+	isJoin := s.options.mode != 0
+	if err != nil || s.member.isRunning() || isJoin && s.hasData() { // The cluster judges the data of a joining host.
+		return run, nil //nolint:nilerr // writing the configuration reports the error
+	}
+	err = record.CheckFromOutside(planned)
+	conflict, isConflict := errors.AsType[*record.ConflictError](err)
+	if !isConflict {
+		return run, withRootHint(err)
+	}
+	fate := "No data of it is left there."
+	if !conflict.DataIsGone() {
+		fate = "That data may still exist; it will be neither used nor deleted."
+	}
+	// A script must not replace a cluster with an empty one because a disk is not mounted.
+	mayStartOver := isJoin || conflict.DataIsGone() || s.Interactive()
+	if s.hasData() || !mayStartOver {
+		return nil, fmt.Errorf("nothing was changed, because the member would not start: %w", conflict)
+	}
+	s.data.startsOver = true
+	return func(ctx context.Context) error {
+		s.Printf("Earlier, %s.\n%s This command starts over with a new member.", conflict.Recorded(), fate)
+		if s.Interactive() && !s.options.DryRun {
+			if err := s.Confirm(); err != nil {
+				return err
+			}
+		}
+		return run(ctx)
+	}, nil
+}
+
+// commitSettings writes the planned settings, and then discards the record of a member that the plan gives up.
+func (s setup) commitSettings(comment string) error {
+	if err := s.config.commit(comment); err != nil || !s.data.startsOver {
+		return err
+	}
+	return record.Forget(s.config.path)
 }
 
 // checkSockets returns an error if the service's socket units conflict with the planned

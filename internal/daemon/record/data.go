@@ -9,6 +9,8 @@ import (
 	"path/filepath"
 	"time"
 
+	"golang.org/x/sys/unix"
+
 	"kvd/internal/config"
 	"kvd/internal/replica/bootstrap"
 	"kvd/internal/storage/datadir"
@@ -39,6 +41,25 @@ func locationOf(path string) location {
 	return location{filepath.Join(parent.Path, filepath.Base(path)), parent.Mount}
 }
 
+// isGone reports whether the location's file system is mounted and no longer has the file.
+func (l location) isGone() bool {
+	if locationOf(l.Mount).Mount != l.Mount {
+		return false
+	}
+	if locationOf(l.Path) == l {
+		_, err := os.Lstat(l.Path)
+		return errors.Is(err, fs.ErrNotExist)
+	}
+	// A detached copy of the mount lacks the mounts below it, so it shows what they hide.
+	mount, err := unix.OpenTree(unix.AT_FDCWD, l.Mount, unix.OPEN_TREE_CLONE|unix.OPEN_TREE_CLOEXEC)
+	if err != nil {
+		return false
+	}
+	defer unix.Close(mount) //nolint:errcheck // nothing was written
+	within, err := filepath.Rel(l.Mount, l.Path)
+	return err == nil && errors.Is(unix.Fstatat(mount, within, new(unix.Stat_t), unix.AT_SYMLINK_NOFOLLOW), fs.ErrNotExist)
+}
+
 // SharedMount returns the mount point that holds both the record in dir and the database or the WAL. The
 // record cannot reveal that this mount is missing. The result is "" if there is none but the root file system.
 func SharedMount(dir string, c *config.Config) string {
@@ -58,10 +79,7 @@ func (r record) checkData(c *config.Config) error {
 	if r.Member == 0 || r.hasSuccessor(paths) {
 		return nil
 	}
-	was := fmt.Sprintf("this service ran member %s of cluster %s with its data in %s", r.Member, r.Cluster, r.DataDir)
-	if filepath.Dir(r.WAL.Path) != filepath.Join(r.DataDir, "member") {
-		was += " and its WAL in " + r.WAL.Path
-	}
+	was := r.String()
 	now := describe(c)
 	for _, p := range []location{r.Database, r.WAL} {
 		if locationOf(p.Mount).Mount != p.Mount {
@@ -70,7 +88,8 @@ func (r record) checkData(c *config.Config) error {
 		}
 		if found := locationOf(p.Path); found.Path == p.Path && found.Mount != p.Mount {
 			return fmt.Errorf(
-				"%s, but a file system has since been mounted at %s; now %s; to serve the member's data, run 'umount %[2]s'; %[4]s",
+				"%s, but a file system has since been mounted at %s; now %s; "+
+					"if the member's data is hidden below it, run 'umount %[2]s'; %[4]s",
 				was, found.Mount, now, rejoinRemedy)
 		}
 	}

@@ -40,6 +40,17 @@ type record struct {
 	Written  time.Time        `json:"written,omitzero"` // the modification time of the WAL
 }
 
+func (r record) String() string {
+	if r.Member == 0 {
+		return "this service ran a proxy"
+	}
+	text := fmt.Sprintf("this service ran member %s of cluster %s with its data in %s", r.Member, r.Cluster, r.DataDir)
+	if filepath.Dir(r.WAL.Path) != filepath.Join(r.DataDir, "member") {
+		text += " and its WAL in " + r.WAL.Path
+	}
+	return text
+}
+
 // Save stores the record of a process that has started with the configuration c.
 func Save(dir string, c *config.Config, kind datadir.Kind) error {
 	r := record{ConfigFile: configFile(c), Sources: guardedSources(c)}
@@ -81,10 +92,31 @@ func Check(dir string, c *config.Config) error {
 		return err
 	}
 	if err := cmp.Or(r.checkData(c), r.checkSettings(c)); err != nil {
-		return fmt.Errorf("%w; to start in the present state anyway, run 'rm %s'", err, filepath.Join(dir, fileName))
+		return &ConflictError{cause: err, record: r, path: filepath.Join(dir, fileName)}
 	}
 	return nil
 }
+
+// ConflictError means that a start would contradict the record. [Forget] resolves it.
+type ConflictError struct {
+	cause  error
+	record record
+	path   string // of the record
+}
+
+func (e *ConflictError) Error() string {
+	return fmt.Sprintf("%v; to start in the present state anyway, run 'rm %s'", e.cause, e.path)
+}
+
+// Unwrap returns the cause.
+func (e *ConflictError) Unwrap() error { return e.cause }
+
+// Recorded describes what the service ran before.
+func (e *ConflictError) Recorded() string { return e.record.String() }
+
+// DataIsGone reports whether the recorded data is known to exist no longer. Only root can know that of a
+// place over which a file system has been mounted.
+func (e *ConflictError) DataIsGone() bool { return e.record.Member == 0 || e.record.Database.isGone() }
 
 // CheckFromOutside is like Check, for a command that has loaded c without the service's flags and
 // environment. It checks nothing unless c is the complete configuration of a packaged service.

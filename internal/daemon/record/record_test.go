@@ -131,9 +131,20 @@ func TestAStartMustNotLeaveDataOrTLSBehind(t *testing.T) {
 		"TLS moved":            {`client-crl-file = "/a"`, func(h *host) { h.configure(""); h.environ = []string{"KVD_CLIENT_CRL_FILE=/a"} }, ""},
 		"other settings lost":  {`log-level = "debug"`, func(h *host) { h.configure(sample); h.remove("kvd") }, ""},
 		"name lost, with data": {`name = "a"`, func(h *host) { h.configure(sample) }, ""},
-		"name and data lost":   {`name = "a"`, func(h *host) { h.configure(sample); h.remove("kvd") }, "as a new cluster"},
-		"data-dir lost":        {elsewhere, func(h *host) { h.configure(sample) }, "ROOT/disk, which still exists"},
-		"TLS lost":             {withTLS, func(h *host) { h.configure(sample) }, "with cert-file, listen-client-urls from ROOT/kvd.toml, which is now missing"},
+		"name and data lost":   {`name = "a"`, func(h *host) { h.configure(sample); h.remove("kvd") }, ""},
+		"TLS and data lost":    {withTLS, func(h *host) { h.configure(sample); h.remove("kvd") }, ""},
+		"name and data lost, reachable": {`name = "a"`, func(h *host) {
+			h.configure(sample)
+			h.remove("kvd")
+			h.environ = []string{"KVD_LISTEN_PEER_URLS=http://0.0.0.0:2380"}
+		}, "as a new cluster"},
+		"TLS lost before a rejoin": {withTLS, func(h *host) {
+			h.configure(sample)
+			h.remove("kvd")
+			h.write("kvd/"+bootstrap.RejoinFile, "{}")
+		}, "weaker TLS"},
+		"data-dir lost": {elsewhere, func(h *host) { h.configure(sample) }, "ROOT/disk, which still exists"},
+		"TLS lost":      {withTLS, func(h *host) { h.configure(sample) }, "with cert-file, listen-client-urls from ROOT/kvd.toml, which is now missing"},
 		"TLS lost, other source kept": {withTLS, func(h *host) {
 			h.configure(sample)
 			h.environ = []string{"KVD_LOG_LEVEL=debug"}

@@ -10,6 +10,7 @@ import (
 
 	"kvd/internal/config"
 	"kvd/internal/pki"
+	"kvd/internal/replica/bootstrap"
 	"kvd/internal/storage/vfs"
 	"kvd/internal/transport/listen"
 )
@@ -61,6 +62,9 @@ func guardedSources(c *config.Config) map[string]string {
 // checkSettings returns an error if a guarded option was lost together with everything else from its
 // source. The loss of only some settings is an edit, and is the administrator's decision.
 func (r record) checkSettings(c *config.Config) error {
+	if r.startsOver(c) {
+		return nil
+	}
 	sources := slices.Collect(maps.Values(c.Sources()))
 	kept := protections(c)
 	for _, option := range identityOptions() {
@@ -92,6 +96,15 @@ func (r record) checkSettings(c *config.Config) error {
 	}
 	return fmt.Errorf("this service last ran with %s from %s, which is now missing or has no settings, so %s; %s",
 		strings.Join(lost, ", "), strings.Join(gone, " and "), effect, restoreRemedy)
+}
+
+// startsOver reports whether the member's data is gone, and the start would be that of a new installation:
+// an empty single-member cluster that only this host can reach. The lost settings then protect nothing.
+func (r record) startsOver(c *config.Config) bool {
+	paths := pathsOf(c)
+	isEmpty := !hasData(paths) && !vfs.Exists(filepath.Join(paths.Data, bootstrap.RejoinFile))
+	isLocal := !slices.ContainsFunc([]string{"listen-client-urls", "listen-client-http-urls", "listen-peer-urls"}, c.Given)
+	return r.Member != 0 && isEmpty && isLocal && locationOf(r.Database.Path) == r.Database && r.Database.isGone()
 }
 
 // checkUnconfigured returns an error if the service has no settings at all, although "kvd takeover" or
