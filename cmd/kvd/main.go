@@ -176,6 +176,7 @@ func runDaemon(f frontend, args []string, out, errs io.Writer) int {
 	err = daemon.Run(ctx, daemon.Inputs{
 		Config: c, Logger: log, Version: version, Commit: commit, Notifier: notifier,
 		Reload: s.reload, RestartRequests: s.restart, CheckUnit: units.RequestCheck, RestartUnit: units.RequestRestart,
+		LoadConfig: func() (*config.Config, error) { return f.load(args) }, UnitVerdict: units.RequestVerdict,
 		VerifyBackup: verifyBackupArgs,
 	})
 	return reportExit(ctx, err, log, errs)

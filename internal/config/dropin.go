@@ -1,12 +1,15 @@
 package config
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
+
+	"golang.org/x/sys/unix"
 )
 
 // DropInVariable is set in the unit of a member whose TLS settings are in a drop-in file. It has no
@@ -61,6 +64,21 @@ func listDropIns(file string) (paths []string, err error) {
 		}
 	}
 	return paths, err
+}
+
+// Fingerprint returns a text that changes whenever the configuration file or a drop-in file is written, replaced,
+// added or removed, or gets other permissions. It ignores pipes and devices, which cannot be read again.
+func (c *Config) Fingerprint() string {
+	file := cmp.Or(c.File, DefaultFile)
+	dropIns, err := listDropIns(file)
+	text := fmt.Sprintln(dropIns, err)
+	for _, path := range append(dropIns, file) {
+		var info unix.Stat_t
+		if unix.Stat(path, &info) == nil && info.Mode&unix.S_IFMT == unix.S_IFREG {
+			text += fmt.Sprintln(info.Ino, info.Size, info.Ctim)
+		}
+	}
+	return text
 }
 
 // hasDropIns reports whether a configuration file has drop-in files, or may have.

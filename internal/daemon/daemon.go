@@ -55,7 +55,12 @@ type Inputs struct {
 	// CheckUnit returns an error if the service would fail to start again. RestartUnit asks systemd
 	// to restart it. Both are required if Notifier is connected to systemd.
 	CheckUnit, RestartUnit func(ctx context.Context) error
-	Files                  vfs.FS // the file system of the WAL; nil means the operating system's
+	// LoadConfig reads the configuration again. If it is nil, the configuration is not monitored.
+	LoadConfig func() (*config.Config, error)
+	// UnitVerdict is CheckUnit for that monitor. It returns the output of a failed check, or an error
+	// if the service cannot be checked.
+	UnitVerdict func(ctx context.Context) (faults string, err error)
+	Files       vfs.FS // the file system of the WAL; nil means the operating system's
 	// VerifyBackup returns the arguments with which this binary verifies the backup at a target.
 	// That command must call GuardChild, work in TMPDIR, and exit with ExitBackupBroken if the
 	// backup is damaged. If VerifyBackup is nil, backups are not verified.
@@ -86,6 +91,7 @@ func Run(ctx context.Context, in Inputs) error {
 		p.status.set("not started: " + err.Error())
 		return err
 	}
+	defer createMarker(upgradeReport, "cannot report a failed check to this process", p.logger)()
 	if kind == datadir.Proxy {
 		return p.runProxy(ctx, nil)
 	}

@@ -68,13 +68,13 @@ func (p *process) runMember(ctx context.Context) (err error) {
 	p.settings.initBudgets(p.settings.memberResponseLimits(), p.logger, p.registry)
 	m := &memberRole{
 		process: p,
-		info:    memberInfo{status: p.status, notices: newNotices(p.logger, p.registry)},
+		info:    memberInfo{status: p.status, monitor: p.monitor, notices: newNotices(p.logger, p.registry)},
 		removed: make(chan struct{}, 1),
 	}
 	m.processors = admission.NewProcessors(runtime.GOMAXPROCS(0))
 	m.threads = memlimit.NewThreads(m.settings.limit)
 	defer m.threads.Restore()
-	defer markRestartable(m.logger)()
+	defer createMarker(restartMarker, "will restart this member without waiting for the others", m.logger)()
 	rejoin := newAutoRejoin(p, m.info.notices)
 	defer func() { err = rejoin.exitError(err) }()
 	if err := rejoin.beforeListen(ctx, p); err != nil {

@@ -19,17 +19,16 @@ import (
 // running process, which may be of any version, restarts safely when it receives SIGUSR1.
 const restartMarker = "restarts-on-sigusr1"
 
-// markRestartable creates restartMarker and returns a function that removes it.
-func markRestartable(log *slog.Logger) (remove func()) {
+// createMarker creates an empty file for the package's scripts in the unit's runtime directory, and returns
+// a function that removes it. ifMissing says what a package upgrade does without the file.
+func createMarker(name, ifMissing string, log *slog.Logger) (remove func()) {
 	dir := systemd.Runtime.Path(os.Getenv)
 	if dir == "" {
 		return func() {}
 	}
-	path := filepath.Join(dir, restartMarker)
+	path := filepath.Join(dir, name)
 	if err := os.WriteFile(path, nil, 0o600); err != nil {
-		log.Warn(
-			"failed to create the restart marker; a package upgrade will restart this member without waiting for the others",
-			"error", err)
+		log.Warn("failed to create a marker file; a package upgrade "+ifMissing, "error", err)
 	}
 	return func() { os.Remove(path) } //nolint:errcheck // systemd removes the directory, too
 }

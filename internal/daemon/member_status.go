@@ -123,6 +123,7 @@ func waitingFor(s replica.Status, first uint64) string {
 // before the member is open, and report it as unhealthy until then. It is safe for concurrent use.
 type memberInfo struct {
 	status  *managerStatus
+	monitor *configMonitor
 	notices *notice.Board
 	live    atomic.Pointer[liveMember] // nil until the member is open
 }
@@ -188,7 +189,7 @@ func (i *memberInfo) warnings() symptom.List {
 	if live == nil {
 		return nil
 	}
-	return symptom.Merge(live.disks.symptoms(), live.transport.Symptoms())
+	return symptom.Merge(live.disks.symptoms(), live.transport.Symptoms(), i.monitor.symptoms())
 }
 
 func (i *memberInfo) hasLeader() bool {

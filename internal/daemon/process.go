@@ -33,6 +33,7 @@ type process struct {
 	logger   *slog.Logger
 	registry *prometheus.Registry
 	status   *managerStatus
+	monitor  *configMonitor
 	services *services
 
 	tls    tlsSides
@@ -64,6 +65,7 @@ func newProcess(in Inputs) *process {
 		registry: prometheus.NewRegistry(), services: newServices(),
 	}
 	p.settings = newSettings(in.Config, cmp.Or(in.Root, "/"))
+	p.monitor = newConfigMonitor(in, p.registry)
 	p.heap = memlimit.NewHeapController(p.settings.limit, p.settings.capacity, p.logger)
 	p.registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	metric.In(p.registry).CounterFunc("kvd_log_dropped_lines_total",
@@ -87,6 +89,7 @@ func (p *process) run(ctx context.Context, r role) error {
 	var waiters sync.WaitGroup
 	waiters.Go(func() { ready <- r.awaitReady(waiting) })
 	waiters.Go(func() { ended <- r.awaitEnd(waiting) })
+	waiters.Go(func() { p.monitor.run(waiting) })
 	defer waiters.Wait()
 	defer cancel()
 	watchdog := newWatchdog(r, p.in.Notifier, p.logger)

@@ -194,7 +194,8 @@ func (r *proxyRole) statusLine(bool) string {
 	if all == 0 {
 		return mode + ", looking for the members"
 	}
-	return fmt.Sprintf("%s, %d of %d endpoints connected", mode, healthy, all) + r.tls.statusNote()
+	line := fmt.Sprintf("%s, %d of %d endpoints connected", mode, healthy, all) + r.tls.statusNote()
+	return withSymptom(line, r.monitor.symptoms())
 }
 
 const (

@@ -1,12 +1,16 @@
 package doctor
 
 import (
+	"context"
+	"encoding/json"
 	"fmt"
+	"io"
 	"slices"
 	"strings"
 
 	"kvd/internal/base/etcdversion"
 	"kvd/internal/cluster/restart/rolling"
+	"kvd/internal/doctor/symptom"
 )
 
 // This file checks the members' versions and the progress of an upgrade.
@@ -77,9 +81,39 @@ func (e *examination) checkHeldVersion(r *report) {
 	}
 }
 
-// checkRestarts reports pending restarts, which a package upgrade or an operator has requested.
+// fetchCheckOutputs adds the output of each failed check that holds up a restart. The metrics lack it, and
+// only a local socket serves it.
+func (c *Cluster) fetchCheckOutputs(ctx context.Context, client *Client) {
+	waiting := c.filter((*Member).awaitsCheck)
+	if len(waiting) == 0 {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, client.Timeout)
+	defer cancel()
+	response, err := client.Get(ctx, client.Endpoints[0], "/kvd/cluster/restart")
+	if err != nil {
+		return
+	}
+	defer response.Body.Close()
+	var states []rolling.Member
+	if json.NewDecoder(io.LimitReader(response.Body, maxResponseBytes)).Decode(&states) != nil {
+		return
+	}
+	for _, m := range waiting {
+		if at := slices.IndexFunc(states, func(s rolling.Member) bool { return s.ID == m.GetID() }); at >= 0 {
+			m.metrics.restart.Output = states[at].Wait.Output
+		}
+	}
+}
+
+// checkRestarts reports members that would not start again, and pending restarts, which a package upgrade
+// or an operator has requested.
 func (e *examination) checkRestarts(r *report) {
 	for _, m := range e.up() {
+		if s, failed := m.symptom(symptom.CheckFailed); failed {
+			r.add(Problem, m.Label()+": "+s.Text, "before you restart the member or its host, fix the errors "+
+				"that `journalctl -u kvd` and `kvd config check --unit` report there")
+		}
 		if m.metrics == nil || m.metrics.restart.Reason == "" {
 			continue
 		}

@@ -129,6 +129,10 @@ func TestEachProblemIsFoundWithItsRemedy(t *testing.T) {
 		{"a restart has failed its check", 3, func(e *examination) {
 			e.Members[0].metrics.restart = rolling.Wait{Reason: rolling.ForCheck, Detail: "a configuration"}
 		}, Warning, "restarts", "waiting for a configuration", "kvd config check --unit"},
+		{"an older member has failed its check", 3, func(e *examination) {
+			const output = "warning: a\nfault: kvd.toml:1:1: backup: invalid value \"a; \\\"b\": s3://key:secret@host is bad; fix it\nfault: c"
+			e.Members[0].metrics.restart = rolling.Wait{Reason: rolling.ForCheck, Output: output}
+		}, Problem, "restarts", "check fails: kvd.toml:1:1: backup: invalid value …: … is bad", "before you restart"},
 		{"one member", 1, func(*examination) {}, Warning, "quorum", "only one voter", "member add"},
 		{"an even number", 4, func(*examination) {}, Warning, "quorum", "4 voters tolerate no more failures than 3", "odd"},
 		{"many members", 9, func(*examination) {}, Warning, "quorum", "9 voters", "five"},

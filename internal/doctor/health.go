@@ -68,7 +68,7 @@ func (c *Cluster) blockedVoters() []*Member {
 func (c *Cluster) impairment() string {
 	for _, kind := range []symptom.Kind{
 		symptom.WALHung, symptom.DatabaseHung, symptom.ApplyStalled, symptom.CommitStalled,
-		symptom.NotReceiving, notApplying, symptom.WALOutlier, symptom.DiskSpaceLow, symptom.InodesLow,
+		symptom.NotReceiving, notApplying, symptom.WALOutlier, symptom.DiskSpaceLow, symptom.InodesLow, symptom.CheckFailed,
 	} {
 		for _, m := range c.Members {
 			if s, found := m.symptom(kind); found && !m.GetIsLearner() {

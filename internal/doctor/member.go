@@ -7,6 +7,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/doctor/notice"
 	"kvd/internal/doctor/symptom"
 )
@@ -118,7 +119,16 @@ func (m *Member) Symptoms() (all symptom.List) {
 			all = append(all, s)
 		}
 	}
+	if m.awaitsCheck() && !all.Has(symptom.CheckFailed) {
+		all = append(all, symptom.FailedCheck(m.metrics.restart.Output))
+	}
 	return all
+}
+
+// awaitsCheck reports whether a failed configuration check holds up the member's pending restart. That is
+// the only way in which a member up to 1.12.0 reports such a check.
+func (m *Member) awaitsCheck() bool {
+	return m.Up() && m.metrics != nil && m.metrics.restart.Reason == rolling.ForCheck
 }
 
 // symptom returns the member's symptom of the given kind.

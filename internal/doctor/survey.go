@@ -97,6 +97,7 @@ func survey(ctx context.Context, c *Client, sources []string) (*Cluster, []endpo
 		}
 	}
 	cluster.probe(ctx, c, client, clients)
+	cluster.fetchCheckOutputs(ctx, c)
 	cluster.markObscured()
 	cluster.At = time.Now()
 	return cluster, results, nil

@@ -419,3 +419,12 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} has been waiting to restart for an hour, and may still run an old version.'
           description: '`kvctl doctor` and `systemctl status kvd` show what it is waiting for.'
+      - alert: KvdConfigCheckFails
+        expr: |-
+          kvd_config_check_failed{job=~"kvd.*"} == 1 or on (job, instance) kvd_restart_pending{job=~"kvd.*", reason="check"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} fails its configuration check, and may not start again.'
+          description: 'Before you restart it or its host, run `kvd config check --unit` there. Detail: {{ $labels.detail }}'

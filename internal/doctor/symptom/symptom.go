@@ -4,6 +4,8 @@
 package symptom
 
 import (
+	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 )
@@ -28,6 +30,7 @@ const (
 	DiskSpaceLow   Kind = "disk-space-low"
 	InodesLow      Kind = "inodes-low"
 	PeerUnresolved Kind = "peer-unresolved" // the host name of another member does not resolve
+	CheckFailed    Kind = "check-failed"    // the installed binary rejects the configuration on disk
 
 	// The member gave up leadership within the last five minutes, for the reason in the name.
 	ResignedCommitStalled Kind = "resigned-commit-stalled"
@@ -42,7 +45,7 @@ const (
 func Kinds() []Kind {
 	return []Kind{
 		WALHung, DatabaseHung, ApplyStalled, CommitStalled, NotReceiving, WALOutlier,
-		DiskSpaceLow, InodesLow, PeerUnresolved, WALSlow, DatabaseSlow, CPUStarved,
+		DiskSpaceLow, InodesLow, PeerUnresolved, CheckFailed, WALSlow, DatabaseSlow, CPUStarved,
 		ResignedCommitStalled, ResignedHungDisk, ResignedSlowDisk, ResignedApplyStalled, FrequentElections,
 	}
 }
@@ -64,6 +67,23 @@ type Symptom struct {
 
 // String returns the kind and the text.
 func (s Symptom) String() string { return string(s.Kind) + ": " + s.Text }
+
+// FailedCheck returns the symptom for the output of a failed configuration check. Every client can read a
+// symptom, so the text has only the first fault, without the values that it quotes.
+func FailedCheck(output string) Symptom {
+	lines := slices.DeleteFunc(strings.Split(output, "\n"), func(line string) bool { return strings.HasPrefix(line, "warning: ") })
+	cause, _, _ := strings.Cut(strings.Join(lines, "\n"), "\n")
+	cause = strings.TrimPrefix(strings.TrimPrefix(cause, "fault: "), "Error: ")
+	cause, _, _ = strings.Cut(possibleSecret.ReplaceAllString(cause, "…"), "; ") // The rest is the remedy.
+	text := "the next start may fail, because the configuration check fails"
+	if cause != "" {
+		text += fmt.Sprintf(": %.300s", strings.ToValidUTF8(cause, "?"))
+	}
+	return Symptom{CheckFailed, text}
+}
+
+// possibleSecret matches a quoted value, and a URL that has credentials or parameters.
+var possibleSecret = regexp.MustCompile(`"(?:[^"\\]|\\.)*"|\w+://\S*[@?]\S*`)
 
 // List holds the symptoms of one member, in the order of Kinds.
 type List []Symptom

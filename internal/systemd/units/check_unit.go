@@ -19,6 +19,9 @@ import (
 // ErrRejected means that the check ran and found that the service must not be restarted.
 var ErrRejected = errors.New("the configuration is rejected")
 
+// errWrapped means that a service starts kvd through another program. packaging/kvd-restart matches the text.
+var errWrapped = errors.New("does not run kvd directly")
+
 // Check runs "kvd systemd check" in the environment that the service will have at its next start,
 // with the user, flags, variables, credentials, sandbox and memory limit from its unit files. It
 // returns the check's output, and changes nothing on the host. It requires root.
@@ -124,8 +127,8 @@ func (s Service) checkUnit(definition, slice, output string) (string, error) {
 	path := strings.Trim(program, `"'`)
 	target, _ := filepath.EvalSymlinks(path) // empty if systemd looks up the binary in its search path
 	if filepath.Base(path) != "kvd" && filepath.Base(target) != "kvd" || strings.HasPrefix(program, "@") {
-		return "", fmt.Errorf("the configuration cannot be checked, because %s does not run kvd directly "+
-			"(ExecStart=%s); move what the wrapper does into the unit", s.unit(), program)
+		return "", fmt.Errorf("the configuration cannot be checked, because %s %w "+
+			"(ExecStart=%s); move what the wrapper does into the unit", s.unit(), errWrapped, program)
 	}
 	text.WriteString(directories.withoutSideEffects())
 	fmt.Fprintf(&text, "Type=oneshot\nExecStart=%s systemd check %s %s\nTimeoutStartSec=2min\nSlice=%s\n"+

@@ -28,10 +28,12 @@ const (
 	restartGroup       = "kvd-restart"
 
 	requestCheck        = "check\n"
+	requestVerdict      = "verdict\n"
 	requestRestart      = "restart\n"
 	requestRestrictions = "restrictions\n"
 	requestAfterStop    = "after-stop\n"
 	responseOK          = "ok\n"
+	responseRejected    = "rejected:\n" // begins the response to requestVerdict if the check has failed
 
 	maxRequestBytes  = 16
 	requestTimeout   = 150 * time.Second // longer than the check's own timeout
@@ -44,6 +46,16 @@ var ErrNoResponse = errors.New("no response from kvd-restart.socket")
 // RequestCheck returns an error if this process's service would not start again, or if the check
 // could not be run.
 func RequestCheck(ctx context.Context) error { return request(ctx, requestCheck) }
+
+// RequestVerdict is like RequestCheck, but does not make systemd reload changed unit files. It returns
+// the output of a failed check, "" if the check has passed, and an error if the service cannot be checked.
+func RequestVerdict(ctx context.Context) (faults string, err error) {
+	err = request(ctx, requestVerdict)
+	if faults, isRejected := strings.CutPrefix(fmt.Sprint(err), responseRejected); isRejected {
+		return faults, nil
+	}
+	return "", err
+}
 
 // RequestRestart asks systemd to queue a restart of this process's service.
 func RequestRestart(ctx context.Context) error { return request(ctx, requestRestart) }
@@ -111,6 +123,12 @@ func handle(ctx context.Context, conn *os.File) (string, error) {
 		return "", s.checkRestrictions(ctx)
 	case line == requestAfterStop:
 		return "", s.afterStop(ctx)
+	case line == requestVerdict:
+		output, err := s.Check(ctx)
+		if err != nil && !errors.Is(err, errWrapped) {
+			output = responseRejected + output
+		}
+		return output, err
 	case line != requestCheck:
 		return "", fmt.Errorf("unknown request %q", line)
 	}

@@ -2,8 +2,8 @@
 // units' addresses from kvd.toml, opens and closes the sockets when the service starts and stops,
 // and runs the configuration check with a unit's own user, environment and credentials.
 //
-// The daemon calls only CheckInherited, RequestCheck and RequestRestart. systemd and the package's
-// scripts reach the rest through "kvd systemd". See packaging/DESIGN.md.
+// The daemon calls only CheckInherited, ExtendDefaultTimeout and the Request functions. systemd and the
+// package's scripts reach the rest through "kvd systemd". See packaging/DESIGN.md.
 package units
 
 import (

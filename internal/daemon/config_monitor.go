@@ -1,0 +1,151 @@
+package daemon
+
+import (
+	"context"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"kvd/internal/base/clock"
+	"kvd/internal/base/metric"
+	"kvd/internal/config"
+	"kvd/internal/doctor/symptom"
+	"kvd/internal/systemd"
+)
+
+const (
+	configPoll = time.Second
+	// recheckInterval is how often a failed check is repeated, because the repair may not involve the
+	// configuration files.
+	recheckInterval = 30 * time.Second
+	// upgradeReport is an empty file in the unit's runtime directory. If the service fails the check of a
+	// new version, the package's scripts replace it with that check's output.
+	upgradeReport = "upgrade-check"
+)
+
+// configMonitor reports that the process would not start again, until that is repaired. It never acts.
+//
+// It checks the configuration when the files have changed. This process knows only its own version, and the
+// unit that it was started with, so the check of the installed unit has the last word. That one starts
+// root processes, and runs only if it could add something.
+type configMonitor struct {
+	in     Inputs
+	gauge  *prometheus.GaugeVec
+	failed atomic.Pointer[symptom.Symptom] // nil while the check passes
+
+	// Only run uses these fields.
+	checked     string // the fingerprint of the files at the last check
+	isOutdated  bool   // another version is installed
+	unitFaults  string // the last known verdict of the unit's check, if isOutdated
+	nextRecheck time.Time
+}
+
+func newConfigMonitor(in Inputs, registry prometheus.Registerer) *configMonitor {
+	gauge := metric.In(registry).Gauges("kvd_config_check_failed",
+		"1 while the installed version rejects the configuration on disk, labeled by the first fault.", "detail")
+	gauge.WithLabelValues("")
+	return &configMonitor{in: in, gauge: gauge, checked: in.Config.Fingerprint()}
+}
+
+// run monitors the configuration until ctx ends.
+func (m *configMonitor) run(ctx context.Context) {
+	if m.in.LoadConfig == nil {
+		return
+	}
+	files := m.checked
+	for now := range clock.Every(ctx, configPoll) {
+		earlier := files
+		files = m.in.Config.Fingerprint()
+		isRecheckDue := m.failed.Load() != nil && now.After(m.nextRecheck)
+		switch report := takeUpgradeReport(); {
+		case report != "":
+			m.isOutdated = true
+			m.unitFaults = report
+			m.publish(report)
+		case files != earlier: // An edit may be in progress.
+		case files != m.checked, isRecheckDue:
+			faults := m.check(ctx)
+			if ctx.Err() == nil && m.in.Config.Fingerprint() == files {
+				m.checked = files
+				m.publish(faults)
+			}
+		}
+	}
+}
+
+// check returns the faults that would keep the process from starting again, or "" if it finds none.
+func (m *configMonitor) check(ctx context.Context) (faults string) {
+	hasNewAddresses := false // Only the unit's check knows which ports are available.
+	c, err := m.in.LoadConfig()
+	if err != nil {
+		faults = err.Error()
+	} else {
+		faults = slices.Concat(validate(c, true), validateResources(c)).Error()
+		_, changed := config.Changes(m.in.Config, c)
+		hasNewAddresses = slices.ContainsFunc(changed, func(option string) bool { return strings.HasPrefix(option, "listen-") })
+	}
+	needsUnitCheck := faults != "" || hasNewAddresses || m.isOutdated
+	if !needsUnitCheck || !m.in.Notifier.Supervised() {
+		return faults
+	}
+	verdict, err := m.in.UnitVerdict(ctx)
+	switch {
+	case err == nil:
+		m.unitFaults = verdict
+		return verdict
+	case m.isOutdated && faults == "":
+		return m.unitFaults
+	}
+	return faults
+}
+
+// publish makes the result of a check visible, and logs it if it is new.
+func (m *configMonitor) publish(faults string) {
+	m.nextRecheck = time.Now().Add(recheckInterval)
+	if faults == "" {
+		if m.failed.Swap(nil) != nil {
+			m.gauge.Reset()
+			m.gauge.WithLabelValues("")
+			m.in.Logger.Info("the configuration check passes again")
+		}
+		return
+	}
+	s := symptom.FailedCheck(faults)
+	if old := m.failed.Swap(&s); old == nil || *old != s {
+		m.gauge.Reset()
+		m.gauge.WithLabelValues(s.Text).Set(1)
+		m.in.Logger.Error("the configuration check fails; repair this before the next restart", "error", faults)
+	}
+}
+
+// symptoms returns the symptom of a failed check, if there is one. It is safe for concurrent use.
+func (m *configMonitor) symptoms() symptom.List {
+	if s := m.failed.Load(); s != nil {
+		return symptom.List{*s}
+	}
+	return nil
+}
+
+// takeUpgradeReport returns the content of upgradeReport, and empties the file.
+func takeUpgradeReport() string {
+	dir := systemd.Runtime.Path(os.Getenv)
+	if dir == "" {
+		return ""
+	}
+	file, err := os.OpenFile(filepath.Join(dir, upgradeReport), os.O_RDWR, 0)
+	if err != nil {
+		return ""
+	}
+	defer file.Close()
+	text, err := io.ReadAll(file)
+	if err != nil || len(text) == 0 || file.Truncate(0) != nil {
+		return ""
+	}
+	return string(text)
+}
