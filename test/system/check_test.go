@@ -83,3 +83,87 @@ func (h *host) checkStartTimeout() {
 	h.write("/etc/systemd/system/kvd@waits.service.d/timeout.conf", otherUser+"TimeoutStartSec=2\nRestart=no\n")
 	h.expectFailure(1, "systemctl daemon-reload; timeout 60 systemctl start kvd@waits", "timeout was exceeded")
 }
+
+func TestOnlyTheUnitsOwnTimeoutEndsTheWaitForQuorum(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, "timeout")
+	h.install()
+	h.write("/etc/systemd/system.conf.d/timeout.conf", "[Manager]\nDefaultTimeoutStartSec=10\n")
+	unit := func(name, args, settings string) {
+		h.write("/etc/systemd/system/"+name+".service", "[Service]\nType=notify\nExecStart=/usr/bin/kvd "+args+"\n"+settings)
+	}
+	for name, port := range map[string]int{"first": 12379, "second": 22379} {
+		h.write("/etc/"+name+".toml", instance(name, port)+`initial-cluster = "first=http://127.0.0.1:12380,second=http://127.0.0.1:22380"`)
+		unit(name, "--config-file=/etc/"+name+".toml", "StateDirectory="+name)
+	}
+	const gateway = "gateway start --endpoints=127.0.0.1:22379 --retry-delay=1s --listen-addr=127.0.0.1:"
+	unit("gateway", gateway+"1001", "")
+	unit("limited", gateway+"1002", "TimeoutSec=10")
+	unit("unreadable", gateway+"1103", "TimeoutStartSec=12\nUser=daemon")
+	h.run("chmod 600 /etc/systemd/system/unreadable.service; systemctl daemon-reload; systemctl start --no-block first gateway")
+	h.expectFailure(1, "timeout 100 systemctl start limited unreadable",
+		"limited.service failed because a timeout", "unreadable.service failed because a timeout")
+	h.expect("systemctl is-active first gateway | xargs", "activating activating")
+	h.run("systemctl start second")
+	h.waitFor("systemctl is-active first gateway | xargs", "active active")
+}
+
+func TestAnEditAfterCreateTakesEffectAndNamesBothFiles(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, "edited")
+	h.installAndRun("kvd cluster create --address=127.0.0.1 --auto-compaction-retention=1h")
+	h.run("cp -p /etc/kvd/kvd.toml base.toml")
+	h.setConfig(`auto-compaction-retention = "24h"`, `advertise-client-urls = "https://localhost:2379"`)
+	both := []string{"/etc/kvd/kvd.toml:", "auto-compaction-retention overrides the value in /etc/kvd/kvd.toml.d/cluster.toml:"}
+	h.expect("kvd config check", both...)
+	for _, operation := range []string{"reload", "restart"} {
+		h.run("systemctl " + operation + " kvd")
+		h.waitFor("journalctl -p warning _PID="+h.property("kvd", "MainPID"), both...)
+	}
+	h.expect("kvctl member list", "https://localhost:2379")
+	h.expect(localMetrics+" | grep auto-compaction-retention", "24h")
+}
+
+const localMetrics = "curl -s --unix-socket /run/kvd/kvd.sock http://localhost/metrics"
+
+func TestAFailedCheckStaysVisible(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, "visible")
+	h.install()
+	h.run(configure + "; cp -p /etc/kvd/kvd.toml base.toml; systemctl start kvd; kvctl put greeting hello")
+	const statusLine = "systemctl show -p StatusText kvd"
+	expectReported := func(cause string) {
+		h.waitFor("kvctl status", "DEGRADED", cause)
+		h.expectFailure(1, "kvctl doctor", cause)
+	}
+	for _, c := range []struct {
+		name, cause string
+		damage      func()
+	}{
+		{"a broken file", "max-walls", func() { h.setConfig("max-walls = 1") }},
+		{"an upgrade", "KVD_MAX_WALS", func() {
+			h.write(serviceDropIn, "[Service]\nEnvironment=KVD_MAX_WALS=many\n")
+			h.upgradeIsHeldBack("KVD_MAX_WALS")
+		}},
+	} {
+		h.step(c.name, func() {
+			h.keepsProcess(func() {
+				c.damage()
+				expectReported(c.cause)
+				h.waitFor(statusLine, c.cause)
+				h.expect(localMetrics+" | grep ^kvd_config_check_failed", c.cause, "} 1")
+				h.run("rm -f " + serviceDropIn + "; systemctl daemon-reload")
+				h.setConfig()
+				h.waitFor("kvctl status", "healthy")
+				h.expectNot(localMetrics, c.cause)
+			})
+		})
+	}
+	h.step("an upgrade of a process that lacks the monitor", func() {
+		h.run("systemctl restart kvd && rm /run/kvd/upgrade-check")
+		h.write(serviceDropIn, "[Service]\nEnvironment=KVD_MAX_WALS=many\n")
+		h.upgradeIsHeldBack("KVD_MAX_WALS")
+		expectReported("KVD_MAX_WALS")
+		h.waitFor(statusLine, "waiting for the configuration check")
+	})
+}

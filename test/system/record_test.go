@@ -1,6 +1,13 @@
 package system
 
-import "testing"
+import (
+	"fmt"
+	"regexp"
+	"strings"
+	"testing"
+
+	"kvd/internal/testkit"
+)
 
 // expectRejectedStart checks that kvd.service does not start, and that the journal and "kvd config check"
 // give the same reason.
@@ -52,6 +59,62 @@ func TestAServiceRemembersItsMember(t *testing.T) {
 		h.run("kvd cluster reset --yes && systemctl start kvd")
 		h.expectNot("kvctl get greeting", "hello")
 	})
+}
+
+func TestAnEmptiedHostStartsOver(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, "emptied")
+	h.install()
+	const (
+		create  = "kvd cluster create --address=127.0.0.1"
+		newDisk = "mount --bind $(mktemp -dp /srv) "
+		wipe    = "systemctl stop kvd && rm -r /var/lib/kvd/* && "
+		written = "find /etc/kvd /var/lib/kvd /var/lib/kvd-rejoin | sort"
+	)
+	changesNothing := func(do func()) {
+		before := h.run(written)
+		do()
+		if after := h.run(written); after != before {
+			h.t.Fatalf("the files have changed from\n%s\nto\n%s", before, after)
+		}
+	}
+	h.step("with the sample configuration", func() {
+		h.run(configure + " && systemctl start kvd && " + wipe + "cat /usr/share/kvd/kvd.toml >/etc/kvd/kvd.toml && systemctl start kvd")
+	})
+	h.step("only at a terminal if a new disk hides the data", func() {
+		h.run("systemctl stop kvd && " + newDisk + "/var/lib/kvd")
+		changesNothing(func() {
+			h.expectFailure(78, create+" --yes", "nothing was changed", "umount /var/lib/kvd")
+			h.expectFailure(1, "echo no | script -qec '"+create+"' /dev/null", "may still exist", "canceled")
+		})
+		h.runOnTerminal(create + " --auto-compaction-retention=1h")
+		h.run("kvd cluster reset --yes && umount /var/lib/kvd && systemctl start kvd")
+	})
+	h.step("also in a script if the data is gone", func() {
+		h.run(wipe + newDisk + "/var/lib/kvd")
+		changesNothing(func() { h.expect(create+" --dry-run", "starts over") })
+		h.expect(create, "starts over", "The cluster has 1 member")
+	})
+	h.step("as a joining host", func() {
+		h.run("kvd cluster reset --yes && umount /var/lib/kvd && systemctl start kvd && " + wipe + newDisk + "/var/lib/kvd")
+		other := h.run("chown kvd: /var/lib/kvd && " + create + " --config-file=/etc/kvd/other.toml --name=other --client-port=2479 --peer-port=2480")
+		h.expect(joinCommand.FindString(other)+" --address=127.0.0.1", "starts over", "This host is a member of the cluster, and votes.")
+	})
+}
+
+func TestTheDataMovesToAnotherDiskAsDocumented(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, "moved")
+	h.installAndRun("kvd cluster create --address=127.0.0.1")
+	h.run("kvctl put greeting hello")
+	_, section, _ := strings.Cut(testkit.Read(t, "../../docs/guides/maintenance.md"), "## Move the data to another disk")
+	commands := codeBlock(section, "sh")
+	fromMountPoint := regexp.MustCompile(`(?m)^mv .*`).ReplaceAllString(commands, "umount /var/lib/kvd &&")
+	for i, move := range []string{commands, fromMountPoint} {
+		disk := fmt.Sprint("disk", i)
+		h.run("mount -t tmpfs " + disk + " /mnt && " + move)
+		h.expect("findmnt /var/lib/kvd; kvctl get greeting", disk, "hello")
+	}
 }
 
 func TestATakenOverHostServesNoEmptyStore(t *testing.T) {

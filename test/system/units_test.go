@@ -81,12 +81,24 @@ func (h *host) checkHooksIgnoreEnvironment() {
 	h.run("systemctl stop kvd")
 	h.expectSockets()
 
+	h.setConfig(onAllAddresses)
 	h.write(serviceDropIn, hidden+"IPAddressDeny=192.0.2.0/24\n")
 	h.expectFailure(78, "systemctl daemon-reload; kvd config check --unit", "IPAddressDeny=192.0.2.0/24")
 	h.expectFailure(1, "systemctl start kvd")
 	h.waitFor("journalctl -u kvd -n 20", "IPAddressDeny=192.0.2.0/24")
 	h.expectSockets()
+
+	h.expectFailure(1, "systemctl mask --now kvd-restart.socket; systemctl start kvd") // Only the unit files are left.
+	h.expect("systemctl show -p ExecMainStatus kvd", "=78")
+	h.setConfig()
+	h.run("systemctl stop kvd.socket kvd-peer.socket; systemctl start kvd && kvctl get greeting")
+	h.run("systemctl stop kvd.socket kvd-peer.socket kvd; systemctl unmask kvd-restart.socket")
 }
+
+// onAllAddresses lets other hosts reach both ports.
+const onAllAddresses = `listen-client-urls = "http://0.0.0.0:2379"
+advertise-client-urls = "http://127.0.0.1:2379"
+listen-peer-urls = "http://0.0.0.0:2380"`
 
 func (h *host) checkSocketsNeedMount() {
 	h.write("/etc/systemd/system/data.mount", "[Mount]\nWhat=/missing\nWhere=/data\nType=ext4\n")
@@ -101,6 +113,7 @@ func (h *host) checkSocketsNeedMount() {
 
 // checkSocketRestrictions runs on a host with enabled sockets.
 func (h *host) checkSocketRestrictions() {
+	h.setConfig(onAllAddresses)
 	h.write("/etc/systemd/system/closed.slice", "[Slice]\nIPAddressDeny=any\n")
 	h.write(serviceDropIn, "[Service]\nSlice=closed-kvd.slice\nIPAddressAllow=localhost\n")
 	report := []string{"the socket would bypass", "systemctl edit kvd.socket", "systemctl edit kvd-peer.socket", "127.0.0.0/8"}
@@ -112,9 +125,65 @@ func (h *host) checkSocketRestrictions() {
 	h.run(`cd /etc/systemd/system; for unit in kvd.socket kvd-peer.socket; do
 		mkdir -p $unit.d; sed -n "s/.*edit $unit.*these lines: //p" /root/report | tr , '\n' >$unit.d/lists.conf
 	done; systemctl daemon-reload; systemctl start kvd`)
-	h.expectSockets("127.0.0.1:2379", "127.0.0.1:2380")
-
-	h.write(serviceDropIn, "[Service]\nPrivateNetwork=yes\n")
-	h.expectFailure(78, "systemctl daemon-reload; kvd config check", "PrivateNetwork=yes")
+	h.run("kvctl --endpoints=127.0.0.1:2379 endpoint health")
+	h.setConfig()
 	h.run("systemctl stop kvd; rm " + serviceDropIn + " /etc/systemd/system/*.socket.d/lists.conf; systemctl daemon-reload; systemctl start kvd")
+}
+
+// TestSocketsServeTheClientsOfARestrictedService connects from the host's own addresses, to which systemd's
+// address filter also applies.
+func TestSocketsServeTheClientsOfARestrictedService(t *testing.T) {
+	t.Parallel()
+	h := debian12.newHost(t, "restricted", "--capability=CAP_BPF,CAP_NET_ADMIN", "--system-call-filter=bpf")
+	h.install()
+	h.run(configure + "; cp -p /etc/kvd/kvd.toml base.toml; systemctl enable kvd.socket; " + addAddresses + " && ip address add 10.9.0.2/24 dev d0")
+	const (
+		socketDropIn = "/etc/systemd/system/kvd.socket.d/list.conf"
+		restart      = "systemctl daemon-reload && kvd config check --unit && systemctl restart kvd"
+		onlyLocal    = "IPAddressDeny=any\nIPAddressAllow=localhost"
+	)
+	for _, c := range []struct{ name, config, service, socket, client string }{
+		{"a loopback socket", "", "IPAddressDeny=192.0.2.0/24", "", "127.0.0.1"},
+		{"a private network", onAllAddresses, "PrivateNetwork=yes", "", "10.9.0.1"},
+		{"no multicast", onAllAddresses, "IPAddressDeny=multicast", "", "10.9.0.1"},
+		{"a list of its own", onAllAddresses, onlyLocal, onlyLocal + " 10.9.0.0/24", "10.9.0.1"},
+	} {
+		h.step(c.name, func() {
+			h.setConfig(c.config)
+			h.write(serviceDropIn, "[Service]\n"+c.service)
+			h.write(socketDropIn, "[Socket]\n"+c.socket)
+			h.expect("systemctl stop kvd; "+restart+" && curl -sS http://"+c.client+":2379/version", "etcdserver")
+		})
+	}
+	h.step("the printed remedy admits only the allowed clients", func() {
+		const curlTimeout = 28
+		h.write(serviceDropIn, "[Service]\n"+onlyLocal+" 10.9.0.1")
+		h.expectFailure(78, "rm "+socketDropIn+"; "+restart, "would bypass")
+		h.run(`kvd config check | sed -n 's/.*these lines: //p' | tr , '\n' >` + socketDropIn + "; " + restart)
+		h.expect("curl -sS --interface 10.9.0.1 http://10.9.0.1:2379/version", "etcdserver")
+		h.expectFailure(curlTimeout, "curl -sS --connect-timeout 1 --interface 10.9.0.2 http://10.9.0.1:2379/version")
+	})
+}
+
+func TestTheServiceDoesNotDependOnTheRestartGroup(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, "pinned")
+	h.write("/etc/sysusers.d/kvd.conf", "u kvd 850 - /var/lib/kvd\n")
+	h.step("both packages create it, although the site's file lacks it", func() {
+		const rpm = "rpm --nodeps --force-debian "
+		h.run(rpm + "-i " + fixtures(t).rpm + " && groupdel kvd-restart && " + rpm + "-e kvd")
+		h.run("dpkg -i " + fixtures(t).uncoordinatedDeb + " && systemctl enable --now kvd && kvctl put greeting hello")
+		h.upgradeRestarts("dpkg -i " + fixtures(t).deb)
+		h.expect("stat -c %u:%G /run/kvd-restart.sock", "850:kvd-restart")
+	})
+	h.step("the member serves and restarts without it", func() {
+		h.upgradeRestarts("groupdel kvd-restart && systemctl restart kvd-restart.socket && kvctl cluster restart --timeout=2m")
+	})
+	h.step("another user serves without it, and the printed remedy works", func() {
+		const remedy = "groupadd -rf kvd-restart && systemctl daemon-reload && systemctl restart kvd-restart.socket"
+		h.write(serviceDropIn, otherUser+"SupplementaryGroups=\n")
+		h.upgradeRestarts("chgrp -R daemon /etc/kvd && systemctl daemon-reload && systemctl restart kvd")
+		h.expectFailure(1, "kvctl member may-stop", remedy)
+		h.run(remedy + " && systemctl restart kvd && kvctl member may-stop")
+	})
 }
