@@ -105,16 +105,19 @@ func TestAnEmptiedHostStartsOver(t *testing.T) {
 func TestTheDataMovesToAnotherDiskAsDocumented(t *testing.T) {
 	t.Parallel()
 	h := newHost(t, "moved")
-	h.installAndRun("kvd cluster create --address=127.0.0.1")
+	h.installAndRun("systemctl start kvd")
 	h.run("kvctl put greeting hello")
 	_, section, _ := strings.Cut(testkit.Read(t, "../../docs/guides/maintenance.md"), "## Move the data to another disk")
 	commands := codeBlock(section, "sh")
-	fromMountPoint := regexp.MustCompile(`(?m)^mv .*`).ReplaceAllString(commands, "umount /var/lib/kvd &&")
+	fromMountPoint := regexp.MustCompile(`(?m)^mv .*`).ReplaceAllString(commands, regexp.MustCompile("find /[^`]*").FindString(section))
 	for i, move := range []string{commands, fromMountPoint} {
-		disk := fmt.Sprint("disk", i)
-		h.run("mount -t tmpfs " + disk + " /mnt && " + move)
+		disk := fmt.Sprint("/srv/disk", i)
+		h.run("mkdir " + disk + " && mount --bind " + disk + " /mnt && " + move)
 		h.expect("findmnt /var/lib/kvd; kvctl get greeting", disk, "hello")
 	}
+	h.run("systemctl stop kvd && umount /var/lib/kvd && mount --bind /srv/disk0 /var/lib/kvd")
+	h.expectFailure(1, "systemctl start kvd")
+	h.waitFor("journalctl -u kvd -p err", "WAL")
 }
 
 func TestATakenOverHostServesNoEmptyStore(t *testing.T) {

@@ -32,12 +32,13 @@ type record struct {
 	Sources map[string]string `json:"sources,omitempty"`
 
 	// A proxy has none of the following fields.
-	Member   member.ID        `json:"member,omitempty"`
-	Cluster  member.ClusterID `json:"cluster,omitempty"`
-	DataDir  string           `json:"data-dir,omitempty"`
-	Database location         `json:"database,omitzero"`
-	WAL      location         `json:"wal,omitzero"`
-	Written  time.Time        `json:"written,omitzero"` // the modification time of the WAL
+	Member     member.ID        `json:"member,omitempty"`
+	Cluster    member.ClusterID `json:"cluster,omitempty"`
+	DataDir    string           `json:"data-dir,omitempty"`
+	Database   location         `json:"database,omitzero"`
+	WAL        location         `json:"wal,omitzero"`
+	Written    time.Time        `json:"written,omitzero"`     // the modification time of the WAL
+	Standalone bool             `json:"standalone,omitempty"` // see isStandalone
 }
 
 func (r record) String() string {
@@ -65,6 +66,7 @@ func Save(dir string, c *config.Config, kind datadir.Kind) error {
 		r.DataDir = locationOf(paths.Data).Path
 		r.Database = locationOf(paths.Database)
 		r.WAL = locationOf(paths.Log)
+		r.Standalone = isStandalone(c)
 		r.Written = lastWrite(paths.Log)
 	}
 	text, err := json.MarshalIndent(r, "", "  ")

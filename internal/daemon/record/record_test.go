@@ -24,6 +24,11 @@ cert-file = "/c.crt"
 key-file = "/c.key"
 `
 
+const withPeers = `name = "a"
+listen-peer-urls = "http://10.0.0.1:2380"
+initial-advertise-peer-urls = "http://10.0.0.1:2380"
+`
+
 // host is a directory with a service's configuration file, its state directories and other places for data.
 type host struct {
 	t       *testing.T
@@ -127,24 +132,15 @@ func TestAStartMustNotLeaveDataOrTLSBehind(t *testing.T) {
 			h.remove("kvd/member")
 		}, "a file system has since been mounted"},
 
-		"TLS edited out":       {withTLS + `name = "a"`, func(h *host) { h.configure(`name = "a"`) }, ""},
-		"TLS moved":            {`client-crl-file = "/a"`, func(h *host) { h.configure(""); h.environ = []string{"KVD_CLIENT_CRL_FILE=/a"} }, ""},
-		"other settings lost":  {`log-level = "debug"`, func(h *host) { h.configure(sample); h.remove("kvd") }, ""},
-		"name lost, with data": {`name = "a"`, func(h *host) { h.configure(sample) }, ""},
-		"name and data lost":   {`name = "a"`, func(h *host) { h.configure(sample); h.remove("kvd") }, ""},
-		"TLS and data lost":    {withTLS, func(h *host) { h.configure(sample); h.remove("kvd") }, ""},
-		"name and data lost, reachable": {`name = "a"`, func(h *host) {
-			h.configure(sample)
-			h.remove("kvd")
-			h.environ = []string{"KVD_LISTEN_PEER_URLS=http://0.0.0.0:2380"}
-		}, "as a new cluster"},
-		"TLS lost before a rejoin": {withTLS, func(h *host) {
-			h.configure(sample)
-			h.remove("kvd")
-			h.write("kvd/"+bootstrap.RejoinFile, "{}")
-		}, "weaker TLS"},
-		"data-dir lost": {elsewhere, func(h *host) { h.configure(sample) }, "ROOT/disk, which still exists"},
-		"TLS lost":      {withTLS, func(h *host) { h.configure(sample) }, "with cert-file, listen-client-urls from ROOT/kvd.toml, which is now missing"},
+		"TLS edited out":              {withTLS + `name = "a"`, func(h *host) { h.configure(`name = "a"`) }, ""},
+		"TLS moved":                   {`client-crl-file = "/a"`, func(h *host) { h.configure(""); h.environ = []string{"KVD_CLIENT_CRL_FILE=/a"} }, ""},
+		"other settings lost":         {`log-level = "debug"`, func(h *host) { h.configure(sample); h.remove("kvd") }, ""},
+		"name lost, with data":        {`name = "a"`, func(h *host) { h.configure(sample) }, ""},
+		"name and data lost":          {`name = "a"`, func(h *host) { h.configure(sample); h.remove("kvd") }, ""},
+		"TLS and data lost":           {withTLS, func(h *host) { h.configure(sample); h.remove("kvd") }, "weaker TLS"},
+		"a peer's name and data lost": {withPeers, func(h *host) { h.configure(sample); h.remove("kvd") }, "as a new cluster"},
+		"data-dir lost":               {elsewhere, func(h *host) { h.configure(sample) }, "ROOT/disk, which still exists"},
+		"TLS lost":                    {withTLS, func(h *host) { h.configure(sample) }, "with cert-file, listen-client-urls from ROOT/kvd.toml, which is now missing"},
 		"TLS lost, other source kept": {withTLS, func(h *host) {
 			h.configure(sample)
 			h.environ = []string{"KVD_LOG_LEVEL=debug"}

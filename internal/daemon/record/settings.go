@@ -10,9 +10,9 @@ import (
 
 	"kvd/internal/config"
 	"kvd/internal/pki"
-	"kvd/internal/replica/bootstrap"
 	"kvd/internal/storage/vfs"
 	"kvd/internal/transport/listen"
+	"kvd/internal/transport/localhost"
 )
 
 // takeoverDir is the directory of "kvd takeover", which lies beside the record's directory.
@@ -62,13 +62,12 @@ func guardedSources(c *config.Config) map[string]string {
 // checkSettings returns an error if a guarded option was lost together with everything else from its
 // source. The loss of only some settings is an edit, and is the administrator's decision.
 func (r record) checkSettings(c *config.Config) error {
-	if r.startsOver(c) {
-		return nil
-	}
 	sources := slices.Collect(maps.Values(c.Sources()))
 	kept := protections(c)
+	// If a standalone member's data is gone, an empty store cannot be mistaken for anything that still exists.
+	startsOver := r.Standalone && r.Database.isGone()
 	for _, option := range identityOptions() {
-		kept[option] = c.Given(option) || hasData(pathsOf(c))
+		kept[option] = c.Given(option) || hasData(pathsOf(c)) || startsOver
 	}
 	// The environment can come from several files, so the loss of one of them leaves other variables.
 	for _, option := range []string{"listen-client-urls", "listen-peer-urls"} {
@@ -98,13 +97,11 @@ func (r record) checkSettings(c *config.Config) error {
 		strings.Join(lost, ", "), strings.Join(gone, " and "), effect, restoreRemedy)
 }
 
-// startsOver reports whether the member's data is gone, and the start would be that of a new installation:
-// an empty single-member cluster that only this host can reach. The lost settings then protect nothing.
-func (r record) startsOver(c *config.Config) bool {
-	paths := pathsOf(c)
-	isEmpty := !hasData(paths) && !vfs.Exists(filepath.Join(paths.Data, bootstrap.RejoinFile))
-	isLocal := !slices.ContainsFunc([]string{"listen-client-urls", "listen-client-http-urls", "listen-peer-urls"}, c.Given)
-	return r.Member != 0 && isEmpty && isLocal && locationOf(r.Database.Path) == r.Database && r.Database.isGone()
+// isStandalone reports whether a member has bootstrapped a cluster of its own, which no other host can join.
+func isStandalone(c *config.Config) bool {
+	isRemote := func(u url.URL) bool { return !localhost.IsLoopback(u.Hostname()) }
+	isAlone := len(c.Cluster.Initial.Members) == 1 && c.Cluster.State != "existing"
+	return isAlone && !slices.ContainsFunc(slices.Concat(c.Listen.Peer, c.Advertise.Peer), isRemote)
 }
 
 // checkUnconfigured returns an error if the service has no settings at all, although "kvd takeover" or
