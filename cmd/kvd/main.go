@@ -170,9 +170,11 @@ func runDaemon(f frontend, args []string, out, errs io.Writer) int {
 	log.Info("starting kvd", "version", version, "commit", commit, "etcd-version", member.EtcdVersion, "config-file", c.File)
 	notifier := systemd.NewNotifier()
 	defer units.ExtendDefaultTimeout(ctx, notifier)()
-	if err := units.CheckInherited(ctx); err != nil {
+	warnings, err := units.CheckInherited(ctx)
+	if err != nil {
 		return reportExit(ctx, fmt.Errorf("check the inherited sockets: %w", &daemon.ConfigError{Err: err}), log, errs)
 	}
+	c.Warnings = append(c.Warnings, warnings...)
 	err = daemon.Run(ctx, daemon.Inputs{
 		Config: c, Logger: log, Version: version, Commit: commit, Notifier: notifier,
 		Reload: s.reload, RestartRequests: s.restart, CheckUnit: units.RequestCheck, RestartUnit: units.RequestRestart,

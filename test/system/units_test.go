@@ -155,6 +155,7 @@ func TestSocketsServeTheClientsOfARestrictedService(t *testing.T) {
 			h.expect("systemctl stop kvd; "+restart+" && curl -sS http://"+c.client+":2379/version", "etcdserver")
 		})
 	}
+	h.waitFor("journalctl -u kvd -p warning", "kvd.socket: its clients are not subject to IPAddressDeny=")
 	h.step("the printed remedy admits only the allowed clients", func() {
 		const curlTimeout = 28
 		h.write(serviceDropIn, "[Service]\n"+onlyLocal+" 10.9.0.1")

@@ -17,31 +17,26 @@ import (
 // CheckInherited returns an error if this process has inherited a socket that admits clients whom the
 // address list of its service excludes. systemd applies a unit's list only to the sockets that the
 // unit itself creates. A service other than the packaged ones is not checked.
-func CheckInherited(ctx context.Context) error {
+func CheckInherited(ctx context.Context) (warnings []string, err error) {
 	if os.Getenv("LISTEN_FDS") == "" {
-		return nil
+		return nil, nil
 	}
 	groups := ownCgroups()
-	s, err := ParseService(serviceIn(groups))
-	isKnown := err == nil
-	isHidden := strings.HasSuffix(groups, "0::/\n") // by a cgroup namespace
-	if isKnown {
-		err := s.checkRestrictions(ctx)
+	s, unknown := ParseService(serviceIn(groups))
+	if unknown == nil {
+		warnings, err = s.compareRestrictions(ctx, Show)
 		if _, lacking := errors.AsType[config.Errors](err); lacking || err == nil {
-			return err
+			return warnings, err
 		}
-	} else if !isHidden {
-		return nil
+		warnings, err = s.compareRestrictions(ctx, s.showFromFiles)
+	} else if !strings.HasSuffix(groups, "0::/\n") { // A cgroup namespace would hide the name of a packaged service.
+		return nil, nil
 	}
-	// Without D-Bus, only root can query systemd. The server can also identify a hidden service.
-	if err := request(ctx, requestRestrictions); !errors.Is(err, ErrNoResponse) {
-		return err
+	// Without D-Bus, only root can query systemd. Its verdict is more exact than that of the files.
+	if verdict := request(ctx, requestRestrictions); !errors.Is(verdict, ErrNoResponse) {
+		err = verdict
 	}
-	if !isKnown {
-		return nil
-	}
-	_, err = s.compareRestrictions(ctx, s.showFromFiles)
-	return err
+	return warnings, err
 }
 
 // checkRestrictions returns config.Errors if a socket in use bypasses the address list of the service,
@@ -93,32 +88,34 @@ func (s Service) compareRestrictions(ctx context.Context, show showFunc) (warnin
 // socket. isFault is true if one of them is an address list that was written for those clients.
 func bypassedSettings(service, socket restrictions) (settings []string, isFault bool) {
 	clients := slices.DeleteFunc(sampleAddresses(service.addressList, socket.addressList), func(client netip.Addr) bool {
-		return !slices.ContainsFunc(loadedAddresses(socket.unit), func(at string) bool { return isRemoteClient(client, at) })
+		return !slices.ContainsFunc(socket.unit["Listen"], func(at string) bool { return isRemoteClient(client, at) })
 	})
 	for _, filter := range service.filters {
 		if len(clients) > 0 && !slices.Contains(socket.filters, filter) {
 			settings = append(settings, filter+"=")
 		}
 	}
-	if !slices.ContainsFunc(clients, func(a netip.Addr) bool { return service.excludes(a) && !socket.excludes(a) }) {
+	bypasses := func(a netip.Addr) bool { return service.excludes(a) && !socket.excludes(a) }
+	if !slices.ContainsFunc(clients, bypasses) {
 		return settings, false
 	}
+	isExplicit := !slices.ContainsFunc(clients, func(a netip.Addr) bool { return bypasses(a) && !covers(socket.allow, a) })
 	hasOwnList := slices.ContainsFunc(clients, socket.excludes) &&
 		slices.ContainsFunc(socket.listedIn, func(unit string) bool { return !slices.Contains(service.listedIn, unit) })
 	// No client can reach an isolated service except through its sockets, so its list limits only outgoing traffic.
 	isIsolated := slices.Contains([]string{"yes", "true", "on", "1"}, service.unit.Get("PrivateNetwork")) ||
 		service.allow == nil && slices.Contains(service.deny, netip.PrefixFrom(netip.IPv4Unspecified(), 0))
-	return append(settings, "IPAddressDeny="), !hasOwnList && !isIsolated
+	return append(settings, "IPAddressDeny="), !isExplicit && !hasOwnList && !isIsolated
 }
 
-// isRemoteClient reports whether another host could use an address to connect to a ListenStream= address.
+// isRemoteClient reports whether another host could use an address to connect to a value of the Listen property.
 // Sites deny the link-local range to keep services from cloud metadata, so it counts only for a link-local socket.
-func isRemoteClient(client netip.Addr, listenStream string) bool {
-	socket, isTCP := parseListenStream(listenStream).(*net.TCPAddr)
+func isRemoteClient(client netip.Addr, listen string) bool {
+	socket, isTCP := parseListenStream(strings.TrimSuffix(listen, " (Stream)")).(*net.TCPAddr)
 	if !isTCP || socket.IP.IsLoopback() {
 		return false
 	}
-	sameFamily := socket.IP.IsUnspecified() || client.Is4() == (socket.IP.To4() != nil)
+	sameFamily := socket.IP.Equal(net.IPv6unspecified) || client.Is4() == (socket.IP.To4() != nil)
 	return sameFamily && (client.IsGlobalUnicast() || client.IsLinkLocalUnicast() && socket.IP.IsLinkLocalUnicast())
 }
 
@@ -154,13 +151,11 @@ func readRestrictions(ctx context.Context, show showFunc, unit string) (r restri
 }
 
 // showFromFiles is a showFunc for the properties that readRestrictions needs. It serves a process that
-// has inherited sockets, and can reach neither systemd nor restartSocket.
+// has inherited sockets, and cannot query systemd.
 func (s Service) showFromFiles(_ context.Context, unit string, _ ...string) (Properties, error) {
 	p := s.declared(unit)
 	p["Slice"] = []string{sliceOf(unit, p["Slice"])}
-	for _, address := range p["ListenStream"] {
-		p["Listen"] = append(p["Listen"], address+" (Stream)")
-	}
+	p["Listen"] = p["ListenStream"]
 	for _, extra := range s.extraSockets() {
 		p["TriggeredBy"] = append(p["TriggeredBy"], extra.name)
 	}
@@ -190,9 +185,10 @@ func sliceOf(unit string, declared []string) string {
 // addressList holds the values of IPAddressAllow= and IPAddressDeny=.
 type addressList struct{ allow, deny []netip.Prefix }
 
-func (l addressList) excludes(a netip.Addr) bool {
-	contains := func(p netip.Prefix) bool { return p.Contains(a) }
-	return slices.ContainsFunc(l.deny, contains) && !slices.ContainsFunc(l.allow, contains)
+func (l addressList) excludes(a netip.Addr) bool { return covers(l.deny, a) && !covers(l.allow, a) }
+
+func covers(prefixes []netip.Prefix, a netip.Addr) bool {
+	return slices.ContainsFunc(prefixes, func(p netip.Prefix) bool { return p.Contains(a) })
 }
 
 // String returns the settings that add the list to a unit, separated by commas.

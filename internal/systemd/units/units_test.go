@@ -250,6 +250,8 @@ func TestSocketIsRejectedOnlyIfItAdmitsExcludedClients(t *testing.T) {
 		"beyond a shared slice":       {"2379", list, "", "IPAddressDeny=192.0.2.0/24", rejected},
 		"the same list":               {"2379", list, list, "", accepted},
 		"a wider list of its own":     {"2379", list, list + "IPAddressAllow=192.0.2.0/24", "", warned},
+		"a list that allows all":      {"2379", list, "IPAddressAllow=any", "", warned},
+		"the IPv4 wildcard":           {"0.0.0.0:2379", "IPAddressDeny=::/0", "", "", accepted},
 		"an ineffective list":         {"2379", list, "IPAddressAllow=10.0.0.0/8", "", rejected},
 		"a list without clients":      {"2379", list, "IPAddressDeny=multicast", "", rejected},
 		"loopback":                    {"127.0.0.1:2379", list + "RestrictNetworkInterfaces=lo", "", "", accepted},
