@@ -42,7 +42,6 @@ type configMonitor struct {
 	// Only run uses these fields.
 	checked     string // the fingerprint of the files at the last check
 	isOutdated  bool   // another version is installed
-	unitFaults  string // the last known verdict of the unit's check, if isOutdated
 	nextRecheck time.Time
 }
 
@@ -66,7 +65,6 @@ func (m *configMonitor) run(ctx context.Context) {
 		switch report := takeUpgradeReport(); {
 		case report != "":
 			m.isOutdated = true
-			m.unitFaults = report
 			m.publish(report)
 		case files != earlier: // An edit may be in progress.
 		case files != m.checked, isRecheckDue:
@@ -90,17 +88,17 @@ func (m *configMonitor) check(ctx context.Context) (faults string) {
 		_, changed := config.Changes(m.in.Config, c)
 		hasNewAddresses = slices.ContainsFunc(changed, func(option string) bool { return strings.HasPrefix(option, "listen-") })
 	}
-	needsUnitCheck := faults != "" || hasNewAddresses || m.isOutdated
+	hasFailed := m.failed.Load() != nil
+	needsUnitCheck := faults != "" || hasFailed || hasNewAddresses || m.isOutdated
 	if !needsUnitCheck || !m.in.Notifier.Supervised() {
 		return faults
 	}
 	verdict, err := m.in.UnitVerdict(ctx)
 	switch {
 	case err == nil:
-		m.unitFaults = verdict
 		return verdict
-	case m.isOutdated && faults == "":
-		return m.unitFaults
+	case m.isOutdated && hasFailed && faults == "":
+		return "it has failed for the installed version, and cannot be repeated: " + err.Error()
 	}
 	return faults
 }

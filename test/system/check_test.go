@@ -159,6 +159,11 @@ func TestAFailedCheckStaysVisible(t *testing.T) {
 			})
 		})
 	}
+	h.expectNot("journalctl _PID=1", "Failed to start")
+	h.step("a dynamic user is no fault", func() {
+		h.write("/etc/systemd/system/kvd.service.d/dynamic.conf", "[Service]\nDynamicUser=yes\n")
+		h.run("systemctl daemon-reload && systemctl restart kvd && kvd config check --unit")
+	})
 	h.step("an upgrade of a process that lacks the monitor", func() {
 		h.run("systemctl restart kvd && rm /run/kvd/upgrade-check")
 		h.write(serviceDropIn, "[Service]\nEnvironment=KVD_MAX_WALS=many\n")

@@ -77,17 +77,20 @@ func (s Service) CheckWith(ctx context.Context, dropIn string) (string, error) {
 
 	_, failed := Systemctl(ctx, "start", unit)
 	printed, _ := os.ReadFile(output) // The file is missing if the process did not start.
-	if failed == nil {
-		return string(printed), nil
-	}
 	ctx = context.WithoutCancel(ctx)
-	defer Systemctl(ctx, "reset-failed", unit) //nolint:errcheck // it is only cosmetic
-	result, err := Show(ctx, unit, "ExecMainStatus", "Result")
+	unload := "stop"
+	if failed != nil {
+		unload = "reset-failed"
+	}
+	defer Systemctl(ctx, unload, unit) //nolint:errcheck // it is only cosmetic
+	result, err := Show(ctx, unit, "ExecMainStatus", "Result", "ActiveState")
 	switch {
 	case err != nil:
 		return string(printed), errors.Join(failed, err)
 	case result.Get("ExecMainStatus") == strconv.Itoa(config.ExitStatus):
 		return string(printed), ErrRejected
+	case failed == nil && result.Get("ActiveState") == "active":
+		return string(printed), nil
 	}
 	return string(printed), fmt.Errorf("the check could not run with the settings of %s (result %s, status %s), "+
 		"so a restart would probably fail too; \"journalctl -u %s\" shows the cause",
@@ -131,6 +134,8 @@ func (s Service) checkUnit(definition, slice, output string) (string, error) {
 			"(ExecStart=%s); move what the wrapper does into the unit", s.unit(), errWrapped, program)
 	}
 	text.WriteString(directories.withoutSideEffects())
+	// A rejection is no failure of this unit, because each repetition would trigger a site-wide OnFailure=.
+	fmt.Fprintf(&text, "SuccessExitStatus=%d\nRemainAfterExit=yes\n", config.ExitStatus)
 	fmt.Fprintf(&text, "Type=oneshot\nExecStart=%s systemd check %s %s\nTimeoutStartSec=2min\nSlice=%s\n"+
 		"StandardOutput=file:%s\nStandardError=inherit\n",
 		program, s.Name(), flags, slice, output)
@@ -173,6 +178,13 @@ func (d directorySettings) withoutSideEffects() string {
 		fmt.Fprintf(&text, "Environment=%s_DIRECTORY=%s\n", strings.ToUpper(kind), strings.Join(paths, ":"))
 		if kind != "Configuration" {
 			fmt.Fprintf(&text, "ReadWritePaths=-%s\n", strings.Join(paths, " -"))
+		}
+		// DynamicUser= moves a directory below one that only root can enter, and leaves a link.
+		private := filepath.Join(directoryRoot(setting), "private")
+		for _, path := range paths {
+			if target, _ := filepath.EvalSymlinks(path); strings.HasPrefix(target, private+"/") {
+				fmt.Fprintf(&text, "TemporaryFileSystem=%s\nBindPaths=%s\n", private, target)
+			}
 		}
 	}
 	return text.String()
