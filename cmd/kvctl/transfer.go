@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 
@@ -99,7 +100,8 @@ func newImportCommand(p *program) *cobra.Command {
 of {"key": …, "value": …}, a flat JSON object, or a .env file. The file '-' is standard input.
 
 kvctl checks the whole file before it writes, and writes nothing if a key exists with a
-different value, unless --overwrite is set. A file without keys is an error.
+different value, unless --overwrite is set. A file without keys is an error, unless it is
+the export of an empty prefix.
 
 An import is not atomic. If it is interrupted, run it again to write the remaining keys.`,
 		Example: `  kvctl import app.jsonl
@@ -127,8 +129,8 @@ An import is not atomic. If it is interrupted, run it again to write the remaini
 			return err
 		}
 		defer f.Close()
-		if f.Keys == 0 {
-			return cli.Fail(cli.ExitInvalidInput, keys.NoKeysError(inputName(args[0])))
+		if err := f.CheckContent(inputName(args[0])); err != nil {
+			return cli.Fail(cli.ExitInvalidInput, err)
 		}
 		if f.UnknownTTLs > 0 {
 			p.warnf("Warning: the file has no TTL for %s with a lease; such keys will not expire\n",
@@ -198,7 +200,7 @@ An export has the prefix that was exported, and another file has the prefix of t
 To give a file its own prefix, which may be empty, write file:PATH:PREFIX.
 
 The exit code is 0 if there are no differences, 1 if there are, and 2 after an error. It is
-an error if both sides are empty, or if the prefix selects none of a file's keys.`,
+an error if a file has keys and the prefix selects none of them. Two empty sides are equal.`,
 		Example: `  kvctl diff staging/ production/ --values
   kvctl diff app/ app/ --rev 1200
   kvctl diff file:app.jsonl app/
@@ -214,7 +216,7 @@ an error if both sides are empty, or if the prefix selects none of a file's keys
 	o.destination.bindCredentials(fs)
 	differs := false
 	p.keyCommand(cmd, 2, func(args []string) error {
-		return runDiff(p, cmd, args, &o, func(d keys.Difference) error {
+		err := runDiff(p, cmd, args, &o, func(d keys.Difference) error {
 			differs = true
 			text := differenceLine(d)
 			if o.values {
@@ -222,6 +224,10 @@ an error if both sides are empty, or if the prefix selects none of a file's keys
 			}
 			return p.print(lineView{text, d})
 		})
+		if errors.Is(err, keys.ErrBothEmpty) {
+			return p.checkEmptySides(args, o.sides)
+		}
+		return err
 	})
 	run := cmd.Run
 	cmd.Run = func(cmd *cobra.Command, args []string) {
@@ -290,6 +296,24 @@ func runDiff(p *program, cmd *cobra.Command, args []string, o *diffOptions, visi
 			return keys.Diff(ctx, a, b, visit)
 		})
 	})
+}
+
+// checkEmptySides returns an error if two sides are both empty because one is the wrong file, or is a
+// missing file whose name was taken for a prefix.
+func (p *program) checkEmptySides(args []string, sides [2]keys.Side) error {
+	for i, side := range sides {
+		isFileName := args[i] == side.Prefix && slices.Contains([]string{".jsonl", ".json", ".env"}, filepath.Ext(args[i]))
+		if side.File != nil {
+			if err := side.File.CheckContent(args[i]); err != nil {
+				return err
+			}
+		} else if isFileName && sides[0].Prefix != sides[1].Prefix {
+			return fmt.Errorf("nothing to compare: %q is neither a file nor the prefix of any key; "+
+				"write file:PATH for a file, or prefix:%s for an empty prefix", args[i], cli.Quote(args[i]))
+		}
+	}
+	p.printHint("the sides are equal because neither has any key")
+	return nil
 }
 
 // cutFilePrefix splits PATH:PREFIX, unless all of it is the name of a file.

@@ -222,9 +222,10 @@ func TestAnEmptySelectionIsNotASuccess(t *testing.T) {
 	s.want(`kvctl diff old.jsonl new.jsonl`, 2, `nothing to compare`)
 	s.want(`kvctl diff file:consul.json:cfg/ prod/cfg/`, 1, `^- cfg/host\n$`)
 	s.want(`kvctl export prod/ >empty.jsonl`, 0, `the export is empty`)
-	s.want(`kvctl import empty.jsonl`, 3, `empty.jsonl has no keys`)
-	for _, text := range []string{`[]`, `{}`, `{"header":{"title":"t"}}`, `# comment`} {
+	s.want(`kvctl import consul.json --prefix prod/`, 3, `no key has the prefix "prod/"`)
+	for _, text := range []string{`{"header":{"revision":2},"count":1}`, `{}`, `{"header":{"title":"t"}}`, `# comment`} {
 		s.want(`echo '`+text+`' | kvctl import -`, 3, `standard input has no keys`)
+		s.want(`echo '`+text+`' | kvctl diff file:- prod/`, 2, `file:- has no keys`)
 	}
 	s.want(`kvctl import .env --dest-prefix prod/cfg/ --dry-run -w json`, 0, `^{"created":1,.*"keys":\[{"key":"prod/cfg/host","change":"added"}\]}\n$`)
 	s.want(`kvctl import .env --dest-prefix prod/cfg/`, 0, `^1 created`)
@@ -346,4 +347,17 @@ func TestEditAndExactBytes(t *testing.T) {
 	for typed, meant := range map[string]string{"rm": "del", "delete": "del", "list": "ls", "health": "endpoint health"} {
 		s.want(`kvctl `+typed+` k`, 1, `did you mean "kvctl `+meant+`"`)
 	}
+}
+
+func TestTheExportOfAnEmptyPrefixIsValidInput(t *testing.T) {
+	t.Parallel()
+	s := newKeysShell(t, oracle.UnderTest(t), oracle.Options{})
+	for _, export := range []string{`kvctl export app/`, `kvctl get app/ --prefix -w json`, `echo '[]'`} {
+		s.want(export+` 2>log | tee f | kvctl import -`, 0, `^0 created, 0 overwritten, 0 unchanged\n$`)
+		s.want(`kvctl import f --prefix app/ --dest-prefix copy/ --overwrite --dry-run`, 0, `^Dry run: 0 created`)
+		s.want(`kvctl diff app/ file:f && kvctl diff file:- copy/ <f && kvctl diff file:f file:f`, 0, `^$`)
+	}
+	s.want(`kvctl diff app/ copy/ && kvctl diff a.json a.json --rev 1 && kvctl diff prefix:a.json prefix:b.json`, 0, `^$`)
+	s.want(`kvctl export app/ --rev 99 | kvctl import -`, 3, `the file is empty`)
+	s.want(`kvctl export app/ | head -1 | kvctl diff file:- app/`, 2, `no trailer`)
 }

@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/hex"
+	"errors"
 	"fmt"
 	"iter"
 	"strings"
@@ -38,10 +39,13 @@ const (
 	Changed = "changed"
 )
 
+// ErrBothEmpty means that two sides are equal because neither has a key.
+var ErrBothEmpty = errors.New("neither side has any key")
+
 // Diff visits the differences between two sides in key order, and stops at the first error from
 // visit. It matches keys by what follows their side's prefix, and compares only values. If either
-// side is a file, a side without a prefix uses the other side's prefix. It is an error if that
-// leaves nothing to compare.
+// side is a file, a side without a prefix uses the other side's prefix. If there is nothing
+// to compare, it returns ErrBothEmpty.
 func Diff(ctx context.Context, a, b Side, visit func(Difference) error) error {
 	if (a.File != nil || b.File != nil) && (a.Prefix == "" || b.Prefix == "") && !a.Exact && !b.Exact {
 		a.Prefix += b.Prefix
@@ -70,8 +74,7 @@ func Diff(ctx context.Context, a, b Side, visit func(Difference) error) error {
 		}
 	}
 	if empty {
-		return fmt.Errorf("nothing to compare: neither %q nor %q is the prefix of any key (to name a file, write file:PATH)",
-			a.Prefix, b.Prefix)
+		return cmp.Or(ctx.Err(), ErrBothEmpty)
 	}
 	return ctx.Err()
 }

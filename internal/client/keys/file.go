@@ -81,9 +81,13 @@ func Load(from io.Reader, rename Rename) (*File, error) {
 	return f, nil
 }
 
-// NoKeysError returns the error for importing a file that is valid but has no keys.
-func NoKeysError(name string) error {
-	return formatError(fmt.Errorf("%s has no keys, so there is nothing to import", name))
+// CheckContent returns an error if the file has no keys, unless it is the export of an empty prefix.
+// Any other such file is probably the wrong one. name is for the message.
+func (f *File) CheckContent(name string) error {
+	if f.Keys > 0 || f.IsListing {
+		return nil
+	}
+	return formatError(fmt.Errorf("%s has no keys, and is not the export of an empty prefix", name))
 }
 
 func spoolError(err error) error {

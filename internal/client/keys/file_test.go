@@ -138,6 +138,23 @@ func TestTruncatedFileIsRejected(t *testing.T) {
 	}
 }
 
+func TestEmptyExportIsValidOnlyIfComplete(t *testing.T) {
+	for _, text := range []string{
+		header + `{"end":true,"keys":0}`, `[]`, `{"header":{"revision":3}}`, `{"count":"0","header":{"revision":"3"}}`, `{"kvs":[]}`,
+	} {
+		for length := range len(text) + 1 {
+			f, err := Load(strings.NewReader(text[:length]), Rename{From: "a/"})
+			if err == nil {
+				err = f.CheckContent("f")
+				f.Close()
+			}
+			if (err == nil) != (length == len(text)) {
+				t.Errorf("%q: got %v", text[:length], err)
+			}
+		}
+	}
+}
+
 func TestErrorNamesTheLineAndTheCause(t *testing.T) {
 	many := strings.Repeat(entryLines, 500)
 	for _, c := range []struct{ text, want string }{

@@ -90,7 +90,8 @@ func (p *parser) consulEntry(e consulEntry) error {
 }
 
 func (p *parser) etcdctlResponse() error {
-	return p.enclosed('{', func() error {
+	var hasRevision, countsKeys bool
+	err := p.enclosed('{', func() error {
 		name, err := p.decoder.Token()
 		if err != nil {
 			return err
@@ -100,12 +101,22 @@ func (p *parser) etcdctlResponse() error {
 		}
 		var value json.RawMessage
 		err = p.decoder.Decode(&value)
-		if name == "more" && string(value) == "true" {
+		switch {
+		case name == "header":
+			var header struct{ Revision json.Number }
+			hasRevision = json.Unmarshal(value, &header) == nil && header.Revision != ""
+		case name == "count":
+			countsKeys = strings.Trim(string(value), `"`) != "0" // The JSON gateway quotes it.
+		case name == "more" && string(value) == "true":
 			return errors.New(`the response is incomplete ("more":true); ` +
 				`run etcdctl without --limit, or remove that field to import only these keys`)
 		}
 		return err
 	})
+	if hasRevision && !countsKeys { // The response for an empty range omits "kvs".
+		p.source.IsListing = true
+	}
+	return err
 }
 
 func (p *parser) etcdctlEntry() error {

@@ -39,7 +39,10 @@ type Origin struct {
 	DroppedFlags int64  // keys from Consul with flags, which the API cannot store
 	// KeysOnly means that the file comes from etcdctl and has no value at all, as with --keys-only.
 	KeysOnly bool
-	Warnings []string // where the file may mean something other than what was read
+	// IsListing means that the file has the structure of a complete export, even if it has no entries:
+	// a trailer, an array, or the header of a range response that has withheld no keys.
+	IsListing bool
+	Warnings  []string // where the file may mean something other than what was read
 }
 
 // parse passes each entry of a file to add. An error names the position and the cause.
@@ -247,6 +250,7 @@ func (p *parser) export(first map[string]json.RawMessage) error {
 				line.Keys, keys)
 		case line.End:
 			open = false
+			p.source.IsListing = true
 		default:
 			keys++
 			if err := p.exportEntry(&line); err != nil {
@@ -338,6 +342,7 @@ func (p *parser) enclosed(opening json.Delim, element func() error) error {
 }
 
 func (p *parser) array(readEntry func() error) error {
+	p.source.IsListing = true
 	return p.enclosed('[', func() error {
 		p.at.Entry++
 		return readEntry()
