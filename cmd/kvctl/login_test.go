@@ -48,7 +48,7 @@ func TestDataOnStandardInputIsNeverTakenForAPassword(t *testing.T) {
 	member := &loginMember{rejects: rpctypes.ErrGRPCAuthNotEnabled}
 	at := fakeetcd.Start(t, member).Addr
 	isRequest := func(call string) bool { return !strings.Contains(call, "Authenticate") }
-	for _, line := range []string{"import -", "diff file:- a", "txn", "watch -i"} {
+	for _, line := range []string{"import -", "import /dev/stdin", "diff file:- a", "txn", "watch -i"} {
 		r := runWith(nil, "a=1\nab=2\n", append(strings.Fields(line), "--user=alice", "--endpoints="+at))
 		if r.code == 0 || !strings.Contains(r.errs, "set KVCTL_PASSWORD") || slices.ContainsFunc(member.takeCalls(), isRequest) {
 			t.Errorf("%s: %+v", line, r)
@@ -61,6 +61,17 @@ func TestWithoutATerminalThePasswordMayPrecedeTheData(t *testing.T) {
 	r := runWith(nil, "secret\n\nput a b\n\n\n", []string{"txn", "--user=alice", "--endpoints=" + fakeetcd.Start(t, member).Addr})
 	if calls := strings.Join(member.takeCalls(), "\n"); r.code != 0 || !strings.Contains(calls, "Txn") {
 		t.Errorf("%+v, with the calls %s", r, calls)
+	}
+}
+
+func TestAPasswordThatCannotBeDataNeedsNoAuthentication(t *testing.T) {
+	member := &loginMember{rejects: rpctypes.ErrGRPCAuthNotEnabled}
+	args := []string{"txn", "--user=alice", "--endpoints=" + fakeetcd.Start(t, member).Addr}
+	for line, isSent := range map[string]bool{"s3cret!": true, `mod("a") > "1"`: false, "mod(a)>1": false} {
+		r := runWith(nil, line+"\n\nput a b\n\n\n", args)
+		if calls := strings.Join(member.takeCalls(), "\n"); (r.code == 0) != isSent || strings.Contains(calls, "Txn") != isSent {
+			t.Errorf("%s: %+v, with the calls %s", line, r, calls)
+		}
 	}
 }
 

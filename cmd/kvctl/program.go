@@ -29,9 +29,8 @@ type program struct {
 	member   apiclient.LocalMember
 	tty      string // the path of the controlling terminal
 
-	inputIsData     bool            // the command reads data from in, so passwords come from tty
-	passwordLedData bool            // there was no tty, so the first line of in was taken for a password
-	connection      connectionWords // for the commands that messages suggest
+	data       *dataInput      // nil unless the command reads data from in
+	connection connectionWords // for the commands that messages suggest
 
 	progress func(step string, done, total int64) // draws on the terminal; nil if there is none
 

@@ -102,7 +102,7 @@ $ kvctl put -- temperature -5
 }
 
 func runPut(p *program, cmd *cobra.Command, args []string, o *putOptions) error {
-	p.inputIsData = o.file == "-" || o.file == "" && len(args) == 1 && !o.ignoreValue
+	readsInput := o.file == "-" || o.file == "" && len(args) == 1 && !o.ignoreValue
 	if cmd.Flags().Changed("file") {
 		if len(args) != 1 || o.ignoreValue {
 			return cli.Failf(cli.ExitBadArgs, "put --file takes a key, and neither a value nor --ignore-value")
@@ -119,6 +119,12 @@ func runPut(p *program, cmd *cobra.Command, args []string, o *putOptions) error 
 	key, value, opts, err := o.request(args, p.in)
 	if err != nil {
 		return err
+	}
+	if readsInput {
+		p.data = &dataInput{}
+		if line, rest, _ := strings.Cut(value, "\n"); rest != "" { // A password alone may well be the value.
+			p.data.firstLine = line
+		}
 	}
 	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (putView, error) {
 		resp, err := c.Put(ctx, key, value, opts...)

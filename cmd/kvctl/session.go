@@ -41,16 +41,19 @@ func newSession(p *program) *session {
 		ConfigFailed: func(err error) error { return cli.Fail(cli.ExitBadArgs, err) },
 		ConnectFailed: func(from *apiclient.Connector, err error, timeout time.Duration) error {
 			hint := (&session{p, *from}).hintForTimeout(err, "dial-timeout", timeout)
+			if errors.Is(err, rpctypes.ErrAuthFailed) && p.data != nil && p.data.password != "" {
+				hint += "; the password was read from the first line of standard input, so if that line is data, set KVCTL_PASSWORD"
+			}
 			return &cli.Error{Code: cli.ExitBadConnection, Err: err, Hint: hint}
 		},
 		Connected: p.checkPasswordWasNotData,
 	}}
 }
 
-// checkPasswordWasNotData fails if the password was the first line of the data, and the cluster has not
-// checked it. A cluster without authentication accepts any password, so a line of data would be lost.
+// checkPasswordWasNotData fails if the password may have been the first line of the data, and the cluster has
+// not checked it. A cluster without authentication accepts any password, so a line of data would be lost.
 func (p *program) checkPasswordWasNotData(c *clientv3.Client) error {
-	if !p.passwordLedData || c.Username == "" {
+	if p.data == nil || c.Username == "" || c.Password != p.data.password || !p.data.passwordMayBeData() {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), p.globals.commandTimeout)

@@ -56,10 +56,19 @@ TTLs of their leases. The prefix '' selects all keys. "kvctl import" reads the o
 	})
 }
 
-// load reads an export from a file, or from standard input if name is "-".
+func isStandardInput(name string) bool { return name == "-" || name == "/dev/stdin" }
+
+// expectFile tells askPassword about a file that the command will load.
+func (p *program) expectFile(name string) {
+	if isStandardInput(name) {
+		p.data = &dataInput{begins: keys.BeginsFile}
+	}
+}
+
+// load reads an export from a file or from standard input.
 func (p *program) load(name string, rename keys.Rename) (*keys.File, error) {
 	from := p.in
-	if name == "-" {
+	if isStandardInput(name) {
 		p.promptIfInteractive("Type the entries, then press Ctrl-D on an empty line.")
 	} else {
 		file, err := os.Open(name)
@@ -76,6 +85,9 @@ func (p *program) load(name string, rename keys.Rename) (*keys.File, error) {
 	}
 	f, err := keys.Load(from, rename)
 	if err != nil {
+		if isStandardInput(name) && p.data.password != "" {
+			err = fmt.Errorf("after the line that was taken for the password (if it is data, set KVCTL_PASSWORD): %w", err)
+		}
 		return nil, cli.Failf(cli.ExitInvalidInput, "%s: %w", inputName(name), err)
 	}
 	for _, warning := range f.Warnings {
@@ -119,7 +131,7 @@ An import is not atomic. If it is interrupted, run it again to write the remaini
 		if !fs.Changed("dest-prefix") {
 			rename.To = rename.From
 		}
-		p.inputIsData = args[0] == "-"
+		p.expectFile(args[0])
 		s, err := p.prepareForData(cmd, lineView{})
 		if err != nil {
 			return err
@@ -241,7 +253,7 @@ an error if a file has keys and the prefix selects none of them. Two empty sides
 }
 
 func runDiff(p *program, cmd *cobra.Command, args []string, o *diffOptions, visit func(keys.Difference) error) error {
-	p.inputIsData = slices.ContainsFunc(args, func(arg string) bool { return arg == "file:-" || strings.HasPrefix(arg, "file:-:") })
+	p.expectSides(args)
 	s, err := p.prepareForData(cmd, lineView{})
 	if err != nil {
 		return err
@@ -296,6 +308,16 @@ func runDiff(p *program, cmd *cobra.Command, args []string, o *diffOptions, visi
 			return keys.Diff(ctx, a, b, visit)
 		})
 	})
+}
+
+// expectSides calls expectFile for the files among the arguments of "diff".
+func (p *program) expectSides(args []string) {
+	for _, arg := range args {
+		if name, isFile := strings.CutPrefix(arg, "file:"); isFile {
+			name, _, _ = cutFilePrefix(name)
+			p.expectFile(name)
+		}
+	}
 }
 
 // checkEmptySides returns an error if two sides are both empty because one is the wrong file, or is a

@@ -56,7 +56,7 @@ func runTxn(p *program, cmd *cobra.Command, args []string, interactive bool) err
 	if len(args) != 0 {
 		return cli.Failf(cli.ExitBadArgs, "txn command does not accept argument")
 	}
-	p.inputIsData = true
+	p.data = requestInput()
 	s, c, err := p.open(cmd, txnView{})
 	if err != nil {
 		return err

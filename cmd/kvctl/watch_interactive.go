@@ -20,7 +20,7 @@ import (
 // its command, in a separate goroutine. This goroutine handles all input lines and prints all
 // events, in order of arrival.
 func runWatchInteractive(p *program, cmd *cobra.Command, fromEnv []string) error {
-	p.inputIsData = true
+	p.data = requestInput()
 	s, c, err := p.open(cmd, watchView{})
 	if err != nil {
 		return err

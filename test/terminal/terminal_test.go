@@ -86,6 +86,46 @@ func TestUserPasswordIsPromptedFor(t *testing.T) {
 	}
 }
 
+func TestAPipedPasswordIsToldFromData(t *testing.T) {
+	t.Parallel()
+	m, kvctl := member(t)
+	const password = "Z2VoZWk=" // This is also a line of a .env file.
+	for _, line := range []string{"user add root:" + password, "auth enable"} {
+		kvctl.MustRun(t, append(strings.Fields(line), "--dial-timeout=50s", "--command-timeout=50s", "--endpoints", m.ClientURL)...)
+	}
+	for _, c := range []struct {
+		input, command string
+		prompts        bool
+		code           int
+		want           string
+	}{
+		{password + `\n\nput a 1\n\n\n`, "txn", false, 0, "SUCCESS"},
+		{password + `\n{"key":"b","value":"2"}`, "import -", false, 0, "1 created"},
+		{password + `\n{"key":"b","value":"3"}`, "diff file:- b", false, 1, "~ b"},
+		{password + `\nprogress\n`, "watch -i", false, 3, "request line: EOF"},
+		{`secret\n`, "import -", false, 3, "the file is empty"},
+		{`wrong\n\nput a 1\n\n\n`, "txn", false, 2, "first line of standard input"},
+		{`\nput a 1\n\n\n`, "txn", true, 0, "SUCCESS"},
+		{`value("a") = "2"\n\n\n\n`, "txn", true, 0, "FAILURE"},
+		{`c=1\nd=2\n`, "import -", true, 0, "2 created"},
+		{`progress\n`, "watch -i", true, 3, "request line: EOF"},
+		{`one\ntwo\n`, "put e", true, 0, "OK"},
+		{password + `\nvalue`, "put f", true, 1, "would be used as data"},
+		{password + `\nf=1\n`, "import -", true, 1, "would be used as data"},
+	} {
+		script := `printf "$1" | "$0" --user root --endpoints "$2" ` + c.command
+		s := open(t, oracle.Binary{Path: "/bin/sh"}, 80, "-c", script, kvctl.Path, c.input, m.ClientURL)
+		if c.prompts {
+			s.expect("Password: ")
+			s.hidden()
+			s.typed(password + "\n")
+		}
+		if code, text := s.end(); code != c.code || !strings.Contains(text, c.want) || strings.Contains(text, password) {
+			t.Errorf("%+v: exit code %d:\n%q", c, code, text)
+		}
+	}
+}
+
 func TestCtrlCAtAPasswordPromptRestoresTheTerminal(t *testing.T) {
 	t.Parallel()
 	s := open(t, oracle.Kvctl(t), 80, "--user", "root", "get", "a")

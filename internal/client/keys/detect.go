@@ -1,11 +1,14 @@
 package keys
 
 import (
+	"bufio"
 	"bytes"
 	"encoding/base64"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 
 	"kvd/internal/client/browse"
@@ -68,6 +71,28 @@ func detect(from io.Reader) (_ format, whole io.Reader, first map[string]json.Ra
 		return entriesFormat, whole, first
 	}
 	return flatFormat, whole, nil
+}
+
+// BeginsFile reports whether a line, which is the first of whole and has been trimmed, looks like the
+// beginning of a file that Load reads. It is true for every valid file, and consumes no input.
+func BeginsFile(line string, whole *bufio.Reader) bool {
+	head, _ := whole.Peek(whole.Size()) // Load meets any error again.
+	_, rest, _ := bytes.Cut(head, []byte("\n"))
+	isLong := len(head) == whole.Size() && len(rest) == 0
+	hasPrefix := func(prefix string) bool { return strings.HasPrefix(line, prefix) }
+	isComment := slices.ContainsFunc([]string{"#", "//", "/*"}, hasPrefix)
+	hasByteOrderMark := slices.ContainsFunc([]string{"\ufeff", "\xff\xfe", "\xfe\xff"}, hasPrefix)
+	switch {
+	case line == "", isLong, isComment, hasByteOrderMark:
+		return true
+	case hasPrefix("{"), hasPrefix("["):
+		var value json.RawMessage
+		err := json.NewDecoder(&uncommenter{from: strings.NewReader(line + "\n")}).Decode(&value)
+		return err == nil || errors.Is(err, io.ErrUnexpectedEOF) || strings.Contains(line, `":`)
+	}
+	// JSON can follow an assignment only as a part of its quoted value.
+	precedesJSON := bytes.IndexAny(bytes.TrimSpace(rest), "{[") == 0 && !strings.ContainsAny(line, `"'`)
+	return assignment.MatchString(line) && !precedesJSON
 }
 
 // uncommenter replaces the comments in JSON text with spaces, and keeps the line breaks. It knows

@@ -1,6 +1,7 @@
 package keys
 
 import (
+	"bufio"
 	"fmt"
 	"math/rand/v2"
 	"os"
@@ -243,6 +244,32 @@ func FuzzExportedFieldsReadBack(f *testing.F) {
 		got, err := contents(line, Rename{})
 		if err != nil || got[0] != "k"+data+"="+data || strings.ContainsFunc(line, func(r rune) bool { return r < ' ' || r > '~' }) {
 			t.Errorf("%q is written as %s and read as %q, %v", data, line, got, err)
+		}
+	})
+}
+
+func TestAPasswordDoesNotBeginAFile(t *testing.T) {
+	for _, password := range []string{"secret", "two words", "c2VjcmV0MQ==", "a=b", "{x7!", "[x7]", "/x+7", `"x"`} {
+		for _, file := range []string{exportFile, consulFile, etcdctlFile} {
+			if BeginsFile(password, bufio.NewReader(strings.NewReader(password+"\n"+file))) {
+				t.Errorf("%q counts as data before %q", password, file)
+			}
+		}
+	}
+}
+
+func FuzzEveryValidFileBeginsLikeOne(f *testing.F) {
+	for _, text := range []string{
+		exportFile, consulFile, etcdctlFile, "A=1\nB=2\n", "export A='\n{}'\n", "\n[]", "#c\n[]", "/*\n*/[]", "[ // c\n]", "{ /*\n*/}",
+		"\ufeffA=1\nB=2", "\xff\xfe[\x00\n\x00]\x00", `{"a":"` + strings.Repeat("x", 5000) + "\"\n}",
+	} {
+		f.Add(text)
+	}
+	f.Fuzz(func(t *testing.T, text string) {
+		line, _, _ := strings.Cut(text, "\n")
+		_, err := parse(strings.NewReader(text), func(entry) error { return nil })
+		if err == nil && !BeginsFile(strings.TrimSpace(line), bufio.NewReader(strings.NewReader(text))) {
+			t.Errorf("the first line of %q would be taken for a password", text)
 		}
 	})
 }

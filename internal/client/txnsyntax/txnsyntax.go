@@ -4,6 +4,7 @@ package txnsyntax
 
 import (
 	"fmt"
+	"regexp"
 	"strconv"
 	"strings"
 	"unicode"
@@ -14,6 +15,13 @@ import (
 
 // QuotingError is returned for a comparison that does not have the form ("key") operator "value".
 type QuotingError struct{ error }
+
+// Resembles reports whether a line is blank or looks like a comparison, a request or a comment, even an
+// invalid one.
+func Resembles(line string) bool {
+	const comparison, request = `\w+\((["']|.*\)\s)`, `(get|put|del|#)\s|(watch|progress)(\s|$)`
+	return regexp.MustCompile(`^\s*($|` + comparison + `|` + request + `)`).MatchString(line)
+}
 
 // ParseCompare parses a comparison such as mod("key") > "7".
 func ParseCompare(line string) (cmp clientv3.Cmp, err error) {
