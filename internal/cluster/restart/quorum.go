@@ -41,7 +41,7 @@ func (c *Coordinator) acquire(ctx context.Context, a attempt) (note string, wait
 	note = c.exemption(s, a)
 	// Without quorum or with an alarm, no lock can be taken. The only voter needs none.
 	self, _ := s.Members.Find(s.Self)
-	cannotLock := !s.Confirmed || self.Learner && s.Alarms > 0
+	cannotLock := !s.Confirmed || (self.Learner && s.Alarms > 0) || c.isFullPair(s)
 	isOnlyVoter := len(s.Members.Voters()) == 1
 	isLockless := note != "" && (cannotLock || isOnlyVoter)
 	if !isLockless {
@@ -63,6 +63,13 @@ func (c *Coordinator) acquire(ctx context.Context, a attempt) (note string, wait
 	wait = c.obstacle(ctx, s, a)
 	c.setIntent(wait.Reason == "")
 	return c.exemption(s, a), wait
+}
+
+// isFullPair reports whether a cluster that was built with two voters has run out of space, and has no other
+// problem. It accepts no writes anyway, and needs a restart to apply a higher quota.
+func (c *Coordinator) isFullPair(s survey.Cluster) bool {
+	isFull := s.Alarms > 0 && len(s.Corrupt) == 0
+	return isFull && len(s.Members.Voters()) == 2 && len(s.Removed) == 0 && !c.IsDisputed()
 }
 
 func (c *Coordinator) setIntent(intent bool) {
@@ -116,7 +123,7 @@ func (c *Coordinator) obstacle(ctx context.Context, s survey.Cluster, a attempt)
 	case vacancy.Phase == survey.Open && !self.Learner:
 		return rolling.Wait{Reason: rolling.ForQuorum, Detail: vacancy.String()}
 	// The learner may replace a voter whose removal has left no record, as that by an older command.
-	case len(s.Members.Voters()) == 2 && len(joining) > 0 && !self.Learner:
+	case len(s.Members.Voters()) == 2 && len(joining) > 0 && !self.Learner && len(s.Removed) > 0:
 		detail := fmt.Sprintf(`the learner at %s to join (if it will not, run "kvctl member remove %s")`,
 			strings.Join(joining[0].PeerURLs, ","), joining[0].ID)
 		return rolling.Wait{Reason: rolling.ForQuorum, Detail: detail}

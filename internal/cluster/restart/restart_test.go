@@ -504,18 +504,28 @@ func TestOnlyOneOfTwoVotersMayStop(t *testing.T) {
 	})
 }
 
-func TestTwoVotersWaitForJoiningLearnerOrAlarm(t *testing.T) {
+func TestTwoVotersWaitForJoiningLearnerOrAlarmOnlyAfterARemoval(t *testing.T) {
 	learner := member.Member{ID: 3, PeerURLs: []string{"http://n3"}, Learner: true}
 	for want, entry := range map[string]state.Entry{
 		"the learner at http://n3 to join": {Change: member.Change{Type: raftpb.ConfChangeAddLearnerNode, ID: 3, Member: learner}.Entry(0)},
 		"the alarm NOSPACE":                {Request: &state.Request{Alarm: &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: 1, Alarm: pb.AlarmType_NOSPACE}}},
 	} {
 		withCluster(t, 2, func(t *testing.T, c *cluster) {
-			c.with(func() {
-				c.index++
-				entry.Index, entry.Term = c.index, 1
-				testkit.Must(t, c.machine.Apply(entry).Err)
-			})
+			apply := func(entry state.Entry) {
+				c.with(func() {
+					c.index++
+					entry.Index, entry.Term = c.index, 1
+					testkit.Must(t, c.machine.Apply(entry).Err)
+				})
+			}
+			apply(entry)
+			if p := c.nodes[0].current().MayStop(t.Context(), false); !p.Granted {
+				t.Errorf("a cluster that was built with two voters waits for %s", p.Wait.Detail)
+			}
+			c.nodes[0].current().Release(t.Context())
+			former := member.Member{ID: 4, PeerURLs: []string{"http://n4"}}
+			apply(state.Entry{Change: member.Change{Type: raftpb.ConfChangeAddNode, ID: 4, Member: former}.Entry(0)})
+			apply(state.Entry{Change: member.Change{Type: raftpb.ConfChangeRemoveNode, ID: 4}.Entry(0)})
 			testkit.Contains(t, c.nodes[0].current().MayStop(t.Context(), false).Wait.Detail, want)
 		})
 	}
