@@ -1,6 +1,8 @@
 // Package gotest runs "go test", and also fails if a test was skipped unexpectedly or if no test ran.
 // CI uses it, so that a missing program or a mistyped pattern cannot pass as success. A skip is
 // expected if testkit.SkipExpected caused it.
+//
+// Compare applies the same rules to the tests of an earlier release, some of which are expected to fail.
 package gotest
 
 import (
@@ -34,8 +36,8 @@ func Run(args []string, out io.Writer) error {
 	if err := cmd.Start(); err != nil {
 		return err
 	}
-	r := &report{out: out, verbose: slices.Contains(args, "-v"), output: map[testID][]string{}}
-	readErr := r.read(events)
+	r := newReport(out, slices.Contains(args, "-v"))
+	readErr := readEvents(events, r.handle)
 	events.Close() // After a read error, the command must not block on the pipe.
 	r.printSummary()
 	return errors.Join(readErr, cmd.Wait(), r.check())
@@ -62,7 +64,11 @@ type report struct {
 	failed  []string // the beginning of the output of each failed test
 }
 
-func (r *report) read(events io.Reader) error {
+func newReport(out io.Writer, verbose bool) *report {
+	return &report{out: out, verbose: verbose, output: map[testID][]string{}}
+}
+
+func readEvents(events io.Reader, handle func(event)) error {
 	decoder := json.NewDecoder(events)
 	for {
 		var e event
@@ -72,11 +78,16 @@ func (r *report) read(events io.Reader) error {
 			return nil
 		case err != nil:
 			return fmt.Errorf("read the output of go test: %w", err)
-		case e.Test == "":
-			r.packageEvent(e)
-		default:
-			r.testEvent(e)
 		}
+		handle(e)
+	}
+}
+
+func (r *report) handle(e event) {
+	if e.Test == "" {
+		r.packageEvent(e)
+	} else {
+		r.testEvent(e)
 	}
 }
 
