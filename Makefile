@@ -351,13 +351,17 @@ $(OLDER) $(UNCOORDINATED): test/.cache/system/packages-%:
 	mkdir $@.make/packages && mv $@.make/dist/kvd* $@.make/packages/
 	mv -T $@.make/packages $@ && rm -rf $@.make
 
-# With PACKAGED=1, test-system, test-takeover, test-packages and test-image use the files that are already in DIST.
+# With PACKAGED=1, the targets that test the packages or the image use the files that are already in DIST.
 .PHONY: test-system test-takeover
 test-system: SYSTEM_TESTS := -skip '^TestTakeover'
 test-system: ## test the packages in booted Debian containers; needs root, debootstrap and systemd-nspawn
 test-takeover: SYSTEM_TESTS := -v -run '^TestTakeover'
 test-takeover: etcd35-latest etcd36 ## move etcd clusters to kvd and back in such containers; measures pauses, so it needs an idle machine
-test-system test-takeover: $(OLDER) $(UNCOORDINATED)
+test-system test-takeover: system-packages
+	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) $(GOTEST) -parallel 16 -count=1 -timeout 40m ./system -hosts $(SYSTEM_TESTS)
+
+.PHONY: system-packages
+system-packages: $(OLDER) $(UNCOORDINATED)
 	mkdir -p $(DIST) && rm -rf $(DIST)/previous $(DIST)/uncoordinated $(DIST)/system
 	cp -r $(OLDER) $(DIST)/previous && cp -r $(UNCOORDINATED) $(DIST)/uncoordinated
 ifdef PACKAGED
@@ -365,7 +369,19 @@ ifdef PACKAGED
 else
 	$(MAKE) package ARCHES=$(ARCH) DIST=$(DIST)/system
 endif
-	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) $(GOTEST) -parallel 16 -count=1 -timeout 40m ./system -hosts $(SYSTEM_TESTS)
+
+# The commit of the previous release. RELEASE.md says when to advance it.
+PREVIOUS := 46c3101f
+
+.PHONY: test-previous
+test-previous: build oracle etcdctl34 etcd34 etcd35 ## run the command tests and the manual's examples of the release at commit PREVIOUS against bin/; needs root
+	@$(call require_commit,$(PREVIOUS))
+	GO=$(GO) $(BUILT) $(ORACLE_ENV) test/previous/run commands $(PREVIOUS)
+
+.PHONY: test-previous-system
+test-previous-system: system-packages etcd35-latest etcd36 ## run that release's tests on booted hosts against the current packages; needs root and an idle machine
+	@$(call require_commit,$(PREVIOUS))
+	GO=$(GO) KVD_TEST_PACKAGES=$(abspath $(DIST)) test/previous/run system $(PREVIOUS)
 
 .PHONY: test-slips
 test-slips: ## run the disaster recovery guide in such containers, with every command typed too early, twice and on the wrong hosts

@@ -35,7 +35,7 @@ jobs:
       fail-fast: false
       matrix:
         stages:
-          - test proxy
+          - test proxy previous
           - race
           - sim
           - e2e
