@@ -1,8 +1,6 @@
 package system
 
 import (
-	"fmt"
-	"regexp"
 	"strings"
 	"testing"
 
@@ -105,19 +103,22 @@ func TestAnEmptiedHostStartsOver(t *testing.T) {
 func TestTheDataMovesToAnotherDiskAsDocumented(t *testing.T) {
 	t.Parallel()
 	h := newHost(t, "moved")
-	h.installAndRun("systemctl start kvd")
-	h.run("kvctl put greeting hello")
-	_, section, _ := strings.Cut(testkit.Read(t, "../../docs/guides/maintenance.md"), "## Move the data to another disk")
-	commands := codeBlock(section, "sh")
-	fromMountPoint := regexp.MustCompile(`(?m)^mv .*`).ReplaceAllString(commands, regexp.MustCompile("find /[^`]*").FindString(section))
-	for i, move := range []string{commands, fromMountPoint} {
-		disk := fmt.Sprint("/srv/disk", i)
-		h.run("mkdir " + disk + " && mount --bind " + disk + " /mnt && " + move)
-		h.expect("findmnt /var/lib/kvd; kvctl get greeting", disk, "hello")
-	}
-	h.run("systemctl stop kvd && umount /var/lib/kvd && mount --bind /srv/disk0 /var/lib/kvd")
-	h.expectFailure(1, "systemctl start kvd")
-	h.waitFor("journalctl -u kvd -p err", "WAL")
+	h.installAndRun("kvd cluster create --address=127.0.0.1")
+	_, section, _ := strings.Cut(testkit.Read(t, "../../docs/guides/maintenance.md"), "## Change the data directory")
+	move := codeBlock(section, "sh")
+	h.run("kvctl put greeting hello && cp -a /etc/kvd before && mkdir /data && mount -t tmpfs -o size=64k disk /data")
+	h.step("a failed copy leaves the member intact", func() {
+		h.expectFailure(1, move, "No space left")
+		h.expect("systemctl start kvd && rm -r /data/kvd && kvctl get greeting", "hello")
+	})
+	h.step("the member no longer needs the old copy", func() {
+		h.run("mount -o remount,size=1g /data && " + move)
+		h.expect("mv /var/lib/kvd old && systemctl restart kvd && kvctl get greeting && kvctl cluster invite", "hello")
+	})
+	h.step("the old copy is rejected", func() {
+		h.run("systemctl stop kvd && cp -a old/. /var/lib/kvd && cp -a before/. /etc/kvd")
+		h.expectRejectedStart("holds older data")
+	})
 }
 
 func TestATakenOverHostServesNoEmptyStore(t *testing.T) {
