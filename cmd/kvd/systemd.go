@@ -138,8 +138,10 @@ func runUnitCheck(args []string, out, errs io.Writer) int {
 	case err == nil && os.Geteuid() != 0:
 		err = errors.New("--unit starts a temporary unit: run the command as root (sudo)")
 	case err == nil:
+		ctx, cancel := cli.InterruptContext() // An interrupted check must still remove its unit.
+		defer cancel()
 		var text string
-		text, err = service.Check(context.Background())
+		text, err = service.Check(ctx)
 		fmt.Fprint(out, text)
 	}
 	if err == nil {

@@ -78,11 +78,10 @@ func (s Service) CheckWith(ctx context.Context, dropIn string) (string, error) {
 	_, failed := Systemctl(ctx, "start", unit)
 	printed, _ := os.ReadFile(output) // The file is missing if the process did not start.
 	ctx = context.WithoutCancel(ctx)
-	unload := "stop"
 	if failed != nil {
-		unload = "reset-failed"
+		defer Systemctl(ctx, "reset-failed", unit) //nolint:errcheck // it is only cosmetic
 	}
-	defer Systemctl(ctx, unload, unit) //nolint:errcheck // it is only cosmetic
+	defer Systemctl(ctx, "stop", unit) //nolint:errcheck // as above
 	result, err := Show(ctx, unit, "ExecMainStatus", "Result", "ActiveState")
 	switch {
 	case err != nil:
