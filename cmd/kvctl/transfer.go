@@ -56,7 +56,15 @@ TTLs of their leases. The prefix '' selects all keys. "kvctl import" reads the o
 	})
 }
 
-func isStandardInput(name string) bool { return name == "-" || name == "/dev/stdin" }
+// isStandardInput reports whether reading the named file consumes standard input. If that is a regular file,
+// /dev/stdin opens it again at its beginning.
+func isStandardInput(name string) bool {
+	if name != "/dev/stdin" {
+		return name == "-"
+	}
+	info, err := os.Stat(name)
+	return err != nil || !info.Mode().IsRegular()
+}
 
 // expectFile tells askPassword about a file that the command will load.
 func (p *program) expectFile(name string) {

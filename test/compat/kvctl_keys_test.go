@@ -223,7 +223,7 @@ func TestAnEmptySelectionIsNotASuccess(t *testing.T) {
 	s.want(`kvctl diff file:consul.json:cfg/ prod/cfg/`, 1, `^- cfg/host\n$`)
 	s.want(`kvctl export prod/ >empty.jsonl`, 0, `the export is empty`)
 	s.want(`kvctl import consul.json --prefix prod/`, 3, `no key has the prefix "prod/"`)
-	for _, text := range []string{`{"header":{"revision":2},"count":1}`, `{}`, `{"header":{"title":"t"}}`, `# comment`} {
+	for _, text := range []string{`{"header":{"revision":2},"count":1}`, `{"header":{"revision":2},"succeeded":true}`, `{}`, `{"header":{"title":"t"}}`, `# comment`} {
 		s.want(`echo '`+text+`' | kvctl import -`, 3, `standard input has no keys`)
 		s.want(`echo '`+text+`' | kvctl diff file:- prod/`, 2, `file:- has no keys`)
 	}

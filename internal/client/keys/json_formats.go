@@ -90,7 +90,7 @@ func (p *parser) consulEntry(e consulEntry) error {
 }
 
 func (p *parser) etcdctlResponse() error {
-	var hasRevision, countsKeys bool
+	var hasRevision, countsKeys, isOtherResponse bool
 	err := p.enclosed('{', func() error {
 		name, err := p.decoder.Token()
 		if err != nil {
@@ -110,10 +110,12 @@ func (p *parser) etcdctlResponse() error {
 		case name == "more" && string(value) == "true":
 			return errors.New(`the response is incomplete ("more":true); ` +
 				`run etcdctl without --limit, or remove that field to import only these keys`)
+		case name != "more":
+			isOtherResponse = true
 		}
 		return err
 	})
-	if hasRevision && !countsKeys { // The response for an empty range omits "kvs".
+	if hasRevision && !countsKeys && !isOtherResponse { // The response for an empty range omits "kvs".
 		p.source.IsListing = true
 	}
 	return err
