@@ -159,7 +159,8 @@ func (h *host) checkUnrunnableCheck() {
 	h.write(serviceDropIn, "[Service]\nExecStart=\nExecStart=/bin/sh -c 'exec /usr/bin/kvd'\n")
 	h.upgradeIsHeldBack("does not run kvd directly")
 	h.run("rm " + serviceDropIn + "; systemctl daemon-reload")
-	h.expectNot("systemctl list-units --all; ls /run /run/systemd/system", "kvd-check-")
+	// The member may be repeating the failed check.
+	h.waitFor("{ systemctl list-units --all; ls /run /run/systemd/system; } | grep kvd-check- || echo removed", "removed")
 }
 
 // checkNeedrestart relies on the upgrades before it, which have replaced the running binary.

@@ -2,6 +2,7 @@ package units
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -58,13 +59,12 @@ func (s Service) CheckWith(ctx context.Context, dropIn string) (string, error) {
 	if loaded.Get("LoadState") == "masked" {
 		return "", fmt.Errorf("%s is masked, so it would not start again", s.unit())
 	}
-	dir, err := os.MkdirTemp("/run", "kvd-check-")
-	if err != nil {
+	output := "/run/kvd-check-" + rand.Text()
+	if err := os.WriteFile(output, nil, 0o600); err != nil { // systemd would create it with the unit's umask.
 		return "", err
 	}
-	defer os.RemoveAll(dir) //nolint:errcheck // /run is emptied by the next boot
-	unit := filepath.Base(dir) + ".service"
-	output := filepath.Join(dir, "output")
+	defer os.Remove(output) //nolint:errcheck // /run is emptied by the next boot
+	unit := filepath.Base(output) + ".service"
 	text, err := s.checkUnit(definition+"\n"+dropIn, loaded.Get("Slice"), output)
 	if err != nil {
 		return "", err
@@ -76,7 +76,7 @@ func (s Service) CheckWith(ctx context.Context, dropIn string) (string, error) {
 	defer os.Remove(path) //nolint:errcheck // /run is emptied by the next boot
 
 	_, failed := Systemctl(ctx, "start", unit)
-	printed, _ := os.ReadFile(output) // The file is missing if the process did not start.
+	printed, _ := os.ReadFile(output) // The file is empty if the process did not start.
 	ctx = context.WithoutCancel(ctx)
 	if failed != nil {
 		defer Systemctl(ctx, "reset-failed", unit) //nolint:errcheck // it is only cosmetic
