@@ -1,10 +1,9 @@
 // Package toolchain builds the simulator's binary.
 //
 // That binary contains the unchanged sources of kvd and kvctl, compiled against a standard library
-// in which a goroutine can belong to a simulated process. The library is the toolchain's own, with
-// the files in _std added and the edits in edits.go applied through "go build -overlay". Nothing on
-// disk is modified. If a new Go version has changed a place that an edit needs, the build fails and
-// names it.
+// in which a goroutine can belong to a simulated process. The library comes from a pinned Go version,
+// with the files in _std added and the edits in edits.go applied through "go build -overlay". Nothing
+// on disk is modified.
 package toolchain
 
 import (
@@ -25,6 +24,10 @@ import (
 	"strings"
 )
 
+// goVersion builds the simulator, whichever version is installed, because the edits depend on the
+// internals of the runtime. The toolchain line in go.mod cannot ensure that: it only sets a minimum.
+const goVersion = "go1.26.12"
+
 const architecture = runtime.GOARCH
 
 //go:embed all:_std
@@ -38,7 +41,7 @@ func Build(ctx context.Context, root, pkg, output string) error {
 		return err
 	}
 	work := filepath.Dir(output)
-	goroot, err := linkGoroot(ctx, root, work)
+	goroot, err := linkGoroot(ctx, work)
 	if err != nil {
 		return err
 	}
@@ -51,13 +54,19 @@ func Build(ctx context.Context, root, pkg, output string) error {
 	if err != nil {
 		return err
 	}
-	list, err := files.write(filepath.Join(work, "overlay"))
+	return files.compile(ctx, goroot, root, "test", "-c", "-vet=off", "-ldflags=-w", "-o", output, pkg)
+}
+
+// compile runs "go build" or "go test" in dir, with the overlay applied. It stores the overlay beside
+// goroot, which must come from linkGoroot.
+func (o overlay) compile(ctx context.Context, goroot, dir, subcommand string, args ...string) error {
+	list, err := o.write(filepath.Join(filepath.Dir(goroot), "overlay"))
 	if err != nil {
 		return err
 	}
-	build := exec.CommandContext(ctx, filepath.Join(goroot, "bin", "go"), "test", "-c", "-vet=off", "-trimpath", "-pgo=off",
-		"-ldflags=-w", "-tags=simulator", "-overlay="+list, "-o", output, pkg)
-	build.Dir = root
+	args = append([]string{subcommand, "-trimpath", "-pgo=off", "-tags=simulator", "-overlay=" + list}, args...)
+	build := exec.CommandContext(ctx, filepath.Join(goroot, "bin", "go"), args...)
+	build.Dir = dir
 	build.Env = append(os.Environ(), "GOROOT="+goroot, "GOTOOLCHAIN=local", "CGO_ENABLED=0")
 	if printed, err := build.CombinedOutput(); err != nil {
 		return fmt.Errorf("build the simulator: %w\n%s", err, printed)
@@ -65,14 +74,16 @@ func Build(ctx context.Context, root, pkg, output string) error {
 	return nil
 }
 
-// linkGoroot returns a path in dir that leads to the repository's toolchain. A toolchain that go
-// has downloaded lies in the module cache, where overlays do not apply.
-func linkGoroot(ctx context.Context, root, dir string) (string, error) {
+// linkGoroot returns a path in dir that leads to the pinned toolchain, which go downloads if necessary.
+// A downloaded toolchain lies in the module cache, where overlays do not apply.
+func linkGoroot(ctx context.Context, dir string) (string, error) {
 	query := exec.CommandContext(ctx, "go", "env", "GOROOT")
-	query.Dir = root
+	query.Env = append(os.Environ(), "GOTOOLCHAIN="+goVersion, "GOROOT=")
+	var printed strings.Builder
+	query.Stderr = &printed
 	target, err := query.Output()
 	if err != nil {
-		return "", fmt.Errorf("go env GOROOT: %w", err)
+		return "", fmt.Errorf("get %s, which the simulator needs: %w\n%s", goVersion, err, &printed)
 	}
 	link := filepath.Join(dir, "goroot")
 	if err := errors.Join(os.MkdirAll(dir, 0o755), os.RemoveAll(link)); err != nil {

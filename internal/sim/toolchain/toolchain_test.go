@@ -8,10 +8,35 @@ import (
 	"kvd/internal/testkit"
 )
 
-// This finds a Go version that needs new edits without the minutes that a build takes.
-func TestEveryEditAppliesToTheToolchain(t *testing.T) {
-	goroot := testkit.Value(linkGoroot(t.Context(), ".", t.TempDir()))(t)
-	testkit.Must(t, overlay{}.editLibrary(filepath.Join(goroot, "src")))
+// compileLibrary compiles every package that the simulator edits, with further edits applied.
+func compileLibrary(t *testing.T, further ...edit) error {
+	goroot := testkit.Value(linkGoroot(t.Context(), t.TempDir()))(t)
+	src := filepath.Join(goroot, "src")
+	files := overlay{}
+	testkit.Must(t, files.editLibrary(src))
+	for _, e := range further {
+		path := filepath.Join(src, e.file)
+		files[path] = testkit.Value(e.apply(files[path]))(t)
+	}
+	var packages []string
+	for path := range files {
+		packages = append(packages, testkit.Value(filepath.Rel(src, filepath.Dir(path)))(t))
+	}
+	return files.compile(t.Context(), goroot, ".", "build", packages...)
+}
+
+// This finds a Go version that needs new edits without the minutes that a build of the simulator takes.
+func TestEditedLibraryCompiles(t *testing.T) {
+	testkit.Slow(t)
+	testkit.Must(t, compileLibrary(t))
+}
+
+func TestAnEditThatAppliesButDoesNotCompileIsAnError(t *testing.T) {
+	testkit.Slow(t)
+	err := compileLibrary(t, prologue("runtime/proc.go", "Gosched", "missing()"))
+	if err == nil || !strings.Contains(err.Error(), "undefined: missing") {
+		t.Errorf("the build has ended with %v", err)
+	}
 }
 
 func TestAnEditChangesOnlyItsFunction(t *testing.T) {
