@@ -20,9 +20,9 @@ type action struct {
 }
 
 func newAction(w *world, step plan.Step, subject *host) *action {
-	a := &action{Step: step, world: w, random: rand.New(rand.NewPCG(step.Seed, 0))}
+	a := &action{Step: step, world: w, random: rand.New(rand.NewPCG(uint64(step.Seed), 0))}
 	a.targets = a.selectTargets(subject)
-	a.random = rand.New(rand.NewPCG(step.Seed, 1))
+	a.random = rand.New(rand.NewPCG(uint64(step.Seed), 1))
 	return a
 }
 

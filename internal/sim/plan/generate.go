@@ -217,13 +217,13 @@ func (g *generator) chooseWorkload(clientPercent int) {
 }
 
 func (g *generator) add(r recipe, at time.Duration) *Step {
-	step := &Step{Action: r.action, At: at, Target: pick(g, r.targets...), Seed: g.Uint64()}
+	step := &Step{Action: r.action, At: at, Target: pick(g, r.targets...), Seed: int64(g.Uint64())}
 	step.Duration = g.duration(100*time.Millisecond, 10*time.Second)
 	if g.chance(50) {
 		step.Duration = g.duration(5*time.Second, 60*time.Second)
 	}
 	if r.isCommand() && g.chance(25) {
-		step.Slip = pick(g, Twice, Interrupted, WrongHost)
+		step.Slip = pick(g, slips()...)
 	}
 	if g.chance(30) {
 		step.Load = Burst

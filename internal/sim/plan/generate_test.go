@@ -13,7 +13,9 @@ func TestASeedAlwaysGivesTheSamePlan(t *testing.T) {
 	for seed := range uint64(100) {
 		var decoded Plan // as the simulator's binary receives it
 		testkit.Must(t, json.Unmarshal(testkit.Value(json.Marshal(Generate(seed)))(t), &decoded))
-		if again := Generate(seed); !reflect.DeepEqual(decoded, again) {
+		again := Generate(seed)
+		again.Focus = ""
+		if !reflect.DeepEqual(decoded, again) {
 			t.Fatalf("seed %d gives\n%+v\nand\n%+v", seed, decoded, again)
 		}
 	}

@@ -1,19 +1,20 @@
 // Package plan describes one run of the cluster simulator: what is done, and what came of it. It
-// also generates plans from seeds.
+// also generates plans from seeds, and stores them in files.
 package plan
 
-import (
-	"fmt"
-	"strings"
-	"time"
-)
+import "time"
 
-// Plan is everything that determines a run.
+// Plan is everything that determines a run. The simulator receives it as JSON, without the fields that
+// only describe it, because even their size could change the course of the run.
 type Plan struct {
+	// File is the path of a stored plan, and empty for a generated one.
+	File string `json:"-"`
+	// Goals is what a stored plan must reach in order to test anything, as keys of Result.Counts.
+	Goals []string `json:"-"`
 	// Seed determines the order of goroutines, all delays and the clients' requests.
 	Seed uint64
 	// Focus is the action, event or pair of mechanisms that the plan is meant to reach.
-	Focus string
+	Focus string `json:"-"`
 	Setup Setup
 	Steps []Step
 }
@@ -75,6 +76,10 @@ const (
 	Anonymous    Client = "anonymous"
 )
 
+func clients() []Client {
+	return []Client{Transactions, Watches, Leases, LongLeases, Locks, Balanced, Snapshots, Compactions, Tokens, Anonymous}
+}
+
 // The client with long leases takes a new one every LongLeaseSpacing. kvd checkpoints each of them
 // after CheckpointInterval.
 const (
@@ -95,24 +100,8 @@ type Step struct {
 	Slip     Slip          `json:",omitzero"`
 	// Load is a Burst or a BulkLoad that reaches the targets just after the step has begun.
 	Load Action `json:",omitzero"`
-	// Seed determines the remaining details.
-	Seed uint64
-}
-
-func (s Step) String() string {
-	words := []string{fmt.Sprintf("at %v", s.At.Round(time.Millisecond))}
-	if s.On != "" {
-		words = append(words, "on the next "+string(s.On))
-	}
-	words = append(words, string(s.Action), "target: "+string(s.Target),
-		fmt.Sprint("for ", s.Duration.Round(time.Millisecond)))
-	if s.Load != "" {
-		words = append(words, "with a "+string(s.Load))
-	}
-	if s.Slip != "" {
-		words = append(words, string(s.Slip))
-	}
-	return strings.Join(words, ", ")
+	// Seed determines the remaining details. It is signed, as TOML's integers are.
+	Seed int64
 }
 
 // Target selects the hosts of a step when the step begins.
@@ -129,6 +118,8 @@ const (
 	All      Target = "all hosts"
 )
 
+func targets() []Target { return []Target{Any, Leader, Follower, Subject, Minority, Majority, All} }
+
 // Slip is a mistake of the operator.
 type Slip string
 
@@ -138,6 +129,8 @@ const (
 	Interrupted Slip = "interrupted"
 	WrongHost   Slip = "on the wrong host"
 )
+
+func slips() []Slip { return []Slip{Twice, Interrupted, WrongHost} }
 
 // Action is what a step does.
 type Action string

@@ -1,15 +1,17 @@
-// Package search runs the cluster simulator for many seeds. It replays runs that ended badly without
-// the automatic mechanisms, shrinks failing plans, and adds up what the runs have reached.
+// Package search runs the cluster simulator for stored or generated plans. It replays runs that ended
+// badly without the automatic mechanisms, shrinks failing plans, and adds up what the runs have reached.
 package search
 
 import (
+	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"iter"
 	"maps"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -23,6 +25,8 @@ const (
 	shrinkAttempts = 60
 	// extraSeeds limits how far beyond its range a search looks for a goal that it has not reached.
 	extraSeeds = 5000
+	// extraSchedules limits the further runs of a stored plan that has not reached its goals.
+	extraSchedules = 10
 )
 
 // ErrFailed means that a search has found a failure or missed a goal, and has printed it.
@@ -39,6 +43,11 @@ type Search struct {
 	Duration time.Duration
 	// RequireGoals makes the search fail unless it reaches every action, event and pair.
 	RequireGoals bool
+	// Stored replaces the generated plans. Each seed runs all of them, and is added to their own seeds,
+	// which gives another schedule. The search fails unless each plan reaches its goals in some run.
+	Stored []plan.Plan
+	// Dir receives the shrunk plan of a failure.
+	Dir string
 
 	tolerated []knownFault // beside knownFaults; tests set it
 
@@ -48,6 +57,7 @@ type Search struct {
 	cpu       time.Duration
 	counts    map[string]int
 	known     map[string][]uint64 // the seeds that have run into each known fault
+	reached   map[string]bool     // by file: a run of the stored plan has reached all its goals, or failed
 	failed    *Run
 }
 
@@ -55,6 +65,7 @@ type Search struct {
 func (s *Search) Run(ctx context.Context) error {
 	s.counts = map[string]int{}
 	s.known = map[string][]uint64{}
+	s.reached = map[string]bool{}
 	if err := s.runAll(ctx, s.plans()); err != nil {
 		return err
 	}
@@ -63,12 +74,23 @@ func (s *Search) Run(ctx context.Context) error {
 			return err
 		}
 	}
+	for n := 0; n < extraSchedules && s.failed == nil; n++ {
+		if err := s.runAll(ctx, slices.Values(reseed(s.ineffectivePlans(), s.First+uint64(s.Seeds+n)))); err != nil {
+			return err
+		}
+	}
 	s.printSummary()
 	if s.failed != nil {
-		return errors.Join(s.printFailure(ctx), ErrFailed)
+		return cmp.Or(s.printFailure(ctx), ErrFailed)
 	}
 	if missed := s.missedGoals(); s.RequireGoals && len(missed) > 0 {
 		fmt.Fprintf(s.Out, "\nFAIL: no run has reached: %s\n", strings.Join(missed, "; "))
+		return ErrFailed
+	}
+	if ineffective := s.ineffectivePlans(); len(ineffective) > 0 {
+		for _, p := range ineffective {
+			fmt.Fprintf(s.Out, "\nFAIL: no run of %s has reached all its goals\n", p.File)
+		}
 		return ErrFailed
 	}
 	return nil
@@ -78,11 +100,36 @@ func (s *Search) plans() iter.Seq[plan.Plan] {
 	start := time.Now()
 	return func(yield func(plan.Plan) bool) {
 		for n := 0; (s.Seeds == 0 || n < s.Seeds) && (s.Duration == 0 || time.Since(start) < s.Duration); n++ {
-			if !yield(plan.Generate(s.First + uint64(n))) {
-				return
+			for _, p := range s.plansOf(s.First + uint64(n)) {
+				if !yield(p) {
+					return
+				}
 			}
 		}
 	}
+}
+
+func (s *Search) plansOf(seed uint64) []plan.Plan {
+	if len(s.Stored) > 0 {
+		return reseed(s.Stored, seed)
+	}
+	return []plan.Plan{plan.Generate(seed)}
+}
+
+// reseed returns the same plans with other schedules.
+func reseed(plans []plan.Plan, offset uint64) []plan.Plan {
+	plans = slices.Clone(plans)
+	for i := range plans {
+		plans[i].Seed += offset
+	}
+	return plans
+}
+
+// ineffectivePlans returns the stored plans that have passed only without reaching their goals.
+func (s *Search) ineffectivePlans() []plan.Plan {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.DeleteFunc(slices.Clone(s.Stored), func(p plan.Plan) bool { return s.reached[p.File] })
 }
 
 // plansForMissedGoals continues with the seeds that aim at something that has not been reached. Any
@@ -143,6 +190,10 @@ func (s *Search) record(run *Run) error {
 	for what, n := range run.Counts {
 		s.counts[what] += n
 	}
+	missed := slices.DeleteFunc(slices.Clone(run.Plan.Goals), func(goal string) bool { return run.Counts[goal] > 0 })
+	if len(missed) == 0 || run.Failure != nil {
+		s.reached[run.Plan.File] = true
+	}
 	outcome := "passed"
 	if fault := explain(run, append(knownFaults(), s.tolerated...)); fault != "" {
 		s.known[fault] = append(s.known[fault], run.Plan.Seed)
@@ -150,9 +201,11 @@ func (s *Search) record(run *Run) error {
 	} else if run.Failure != nil {
 		s.failed = run
 		outcome = "FAILED: " + run.Failure.String()
+	} else if len(missed) > 0 {
+		outcome = "passed without reaching: " + strings.Join(missed, "; ")
 	}
-	fmt.Fprintf(s.Out, "seed %d (%s): %s\n", run.Plan.Seed, run.Plan.Focus, outcome)
-	if s.Seeds == 1 {
+	fmt.Fprintf(s.Out, "seed %d (%s): %s\n", run.Plan.Seed, cmp.Or(run.Plan.File, run.Plan.Focus), outcome)
+	if s.Seeds == 1 && len(s.Stored) <= 1 {
 		printRun(s.Out, run)
 	}
 	if s.failed == run {
@@ -169,29 +222,38 @@ func (s *Search) printSummary() {
 	for _, fault := range slices.Sorted(maps.Keys(s.known)) {
 		fmt.Fprintf(s.Out, "known fault, seeds %v: %s\n", s.known[fault], fault)
 	}
-	fmt.Fprintf(s.Out, "%d seeds simulated %v in %v of CPU time, %.0f times faster than real time\n",
+	fmt.Fprintf(s.Out, "%d runs simulated %v in %v of CPU time, %.0f times faster than real time\n",
 		s.runs, s.simulated.Round(time.Second), s.cpu.Round(time.Second), s.simulated.Seconds()/s.cpu.Seconds())
 }
 
 func (s *Search) printFailure(ctx context.Context) error {
-	seed := s.failed.Plan.Seed
-	fmt.Fprintf(s.Out, "\nFAIL: seed %d: %v\nTo replay it, run \"make sim SEED=%[1]d\". VERBOSE=1 adds the members' logs.\n",
-		seed, s.failed.Failure)
-	fmt.Fprintf(s.Out, "Shrinking its %d steps...\n", len(s.failed.Plan.Steps))
+	const advice = "To replay it, run \"make sim %s\". VERBOSE=1 adds the members' logs.\n"
+	failed := s.failed.Plan
+	if i := slices.IndexFunc(s.Stored, func(p plan.Plan) bool { return p.File == failed.File }); i >= 0 {
+		printRun(s.Out, s.failed)
+		fmt.Fprintf(s.Out, "\nFAIL: %s: %v\n", failed.File, s.failed.Failure)
+		fmt.Fprintf(s.Out, advice, fmt.Sprintf("PLAN=%s SEED=%d", failed.File, failed.Seed-s.Stored[i].Seed))
+		return nil
+	}
+	fmt.Fprintf(s.Out, "\nFAIL: seed %d: %v\n", failed.Seed, s.failed.Failure)
+	fmt.Fprintf(s.Out, advice, fmt.Sprint("SEED=", failed.Seed))
+	fmt.Fprintf(s.Out, "Shrinking its %d steps...\n", len(failed.Steps))
 	shrunk, err := s.Runner.Shrink(ctx, s.failed, shrinkAttempts)
 	if err != nil {
 		return err
 	}
 	printRun(s.Out, shrunk)
+	path := filepath.Join(s.Dir, fmt.Sprintf("seed-%d.toml", failed.Seed))
+	if err := os.WriteFile(path, shrunk.Plan.Format(shrunk.Failure.String()), 0o644); err != nil {
+		return fmt.Errorf("store the shrunk plan: %w", err)
+	}
+	fmt.Fprintf(s.Out, "\nThe shrunk plan is in %s.\n", path)
+	fmt.Fprintf(s.Out, advice, "PLAN="+path)
 	return nil
 }
 
 func printRun(out io.Writer, run *Run) {
-	setup, _ := json.Marshal(run.Plan.Setup) // It has only plain fields.
-	fmt.Fprintf(out, "\nSetup: %s\nSteps:\n", setup)
-	for _, step := range run.Plan.Steps {
-		fmt.Fprintf(out, "  %v\n", step)
-	}
+	fmt.Fprintf(out, "\nPlan:\n%s\n", run.Plan.Format(""))
 	fmt.Fprintf(out, "Timeline, in seconds:\n%s", run.Timeline)
 	if run.Failure != nil {
 		fmt.Fprintf(out, "Result: %v\n", run.Failure)

@@ -96,6 +96,7 @@ func search(t *testing.T, s *Search, outcome func(*Run)) (printed string, err er
 	s.Runner = fakeRunner(outcome)
 	s.Jobs = 2
 	s.Out = &out
+	s.Dir = t.TempDir()
 	err = s.Run(t.Context())
 	return out.String(), err
 }
@@ -127,6 +128,52 @@ func TestASearchLooksForMissedGoalsAndFailsWithoutThem(t *testing.T) {
 		isReported := strings.Contains(printed, "no run has reached: "+rare+"\n")
 		if (err == nil) != isReachable || isReported == isReachable {
 			t.Errorf("reachable: %t; the search has ended with %v:\n%s", isReachable, err, printed)
+		}
+	}
+}
+
+func TestAFailingSearchStoresAShrunkPlanThatFailsAgain(t *testing.T) {
+	outcome := func(r *Run) {
+		if r.Plan.Has(plan.Kill) {
+			r.Failure = &plan.Failure{Check: plan.WriteLost}
+		}
+	}
+	s := &Search{First: 2, Seeds: 1000}
+	printed, _ := search(t, s, outcome)
+	stored := testkit.Value(plan.Load(s.Dir))(t)
+	testkit.Contains(t, printed, "make sim PLAN="+stored[0].File)
+	printed, err := search(t, &Search{Stored: stored, First: 7, Seeds: 1}, outcome)
+	testkit.Contains(t, printed, "make sim PLAN="+stored[0].File+` SEED=7"`)
+	if len(stored[0].Steps) != 1 || !errors.Is(err, ErrFailed) {
+		t.Errorf("the replay has ended with %v:\n%s", err, printed)
+	}
+}
+
+func TestAStoredPlanIsRepeatedForAMissedGoalButNotForAFailure(t *testing.T) {
+	const never = 1000
+	stored := []plan.Plan{{File: "a.toml", Goals: []string{plan.CheckedSplits}}}
+	for name, c := range map[string]struct {
+		reachesAt, failsAt uint64
+		runs               int
+		want               error
+	}{
+		"reached at once": {0, never, 1, nil},
+		"reached later":   {2, never, 3, nil},
+		"never reached":   {never, never, 1 + extraSchedules, ErrFailed},
+		"failed at once":  {2, 0, 1, ErrFailed},
+		"failed later":    {2, 1, 2, ErrFailed},
+	} {
+		s := &Search{Stored: stored, Seeds: 1}
+		_, err := search(t, s, func(r *Run) {
+			switch r.Plan.Seed {
+			case c.reachesAt:
+				r.Counts[plan.CheckedSplits] = 1
+			case c.failsAt:
+				r.Failure = &plan.Failure{Check: plan.WriteLost}
+			}
+		})
+		if !errors.Is(err, c.want) || s.runs != c.runs {
+			t.Errorf("%s: the search has ended with %v after %d runs", name, err, s.runs)
 		}
 	}
 }

@@ -15,6 +15,7 @@ import (
 	"runtime"
 	"syscall"
 
+	"kvd/internal/sim/plan"
 	"kvd/internal/sim/search"
 	"kvd/internal/sim/toolchain"
 )
@@ -27,14 +28,15 @@ func main() {
 	flag.IntVar(&s.Jobs, "jobs", runtime.GOMAXPROCS(0), "the number of concurrent runs")
 	flag.BoolVar(&s.RequireGoals, "require-goals", false,
 		"fail unless every action, event and pair of mechanisms is reached")
+	plans := flag.String("plan", "", "run this stored plan, or all in this directory; seeds then select only the schedule")
 	verbose := flag.Bool("verbose", false, "add the members' logs to timelines")
-	binary := flag.String("binary", "bin/sim/cluster", "where to put the simulator")
+	binary := flag.String("binary", "bin/sim/cluster", "where to put the simulator; the shrunk plan of a failure goes beside it")
 	flag.Parse()
 	if flag.NArg() > 0 || s.Jobs < 1 || s.Seeds < 0 {
 		flag.Usage()
 		os.Exit(2)
 	}
-	if err := run(s, *binary, *verbose); err != nil {
+	if err := run(s, *binary, *plans, *verbose); err != nil {
 		if !errors.Is(err, search.ErrFailed) {
 			fmt.Fprintln(os.Stderr, "Error:", err)
 		}
@@ -42,11 +44,18 @@ func main() {
 	}
 }
 
-func run(s *search.Search, binary string, verbose bool) error {
+func run(s *search.Search, binary, plans string, verbose bool) (err error) {
+	if plans != "" {
+		s.Stored, err = plan.Load(plans)
+		if err != nil {
+			return err
+		}
+	}
+	s.Dir = filepath.Dir(binary)
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
 	defer stop()
 	fmt.Println("Building the simulator. The first build takes a few minutes.")
-	binary, err := filepath.Abs(binary)
+	binary, err = filepath.Abs(binary)
 	if err == nil {
 		err = toolchain.Build(ctx, ".", "./internal/sim/cluster", binary)
 	}
