@@ -50,3 +50,24 @@ func TestLoadRejectsWhatTheSimulatorWouldIgnore(t *testing.T) {
 		}
 	}
 }
+
+// Only random plans reach all pairs of mechanisms.
+func TestStoredPlansCoverEveryCheckActionAndEvent(t *testing.T) {
+	covered := map[string]bool{}
+	for _, pair := range pairs() {
+		covered[Pair(pair[0], pair[1])] = true
+	}
+	for _, p := range testkit.Value(Load("../plans"))(t) {
+		if len(p.Goals) == 0 {
+			t.Errorf("%s has no goals", p.File)
+		}
+		for _, goal := range p.Goals {
+			covered[goal] = true
+		}
+	}
+	for _, goal := range Goals() {
+		if !covered[goal] {
+			t.Errorf("no stored plan has the goal %q", goal)
+		}
+	}
+}
