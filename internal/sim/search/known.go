@@ -8,7 +8,7 @@ import (
 )
 
 // A knownFault is a fault of kvd that has not been fixed yet. A search reports it and goes on.
-// Delete its entry with the fix.
+// List it in docs/concepts/testing.md too, and delete both entries with the fix.
 //
 // An entry must be narrow, because it also hides any other fault that looks the same.
 type knownFault struct {
