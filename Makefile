@@ -233,9 +233,10 @@ fault-matrix: build oracle ## compare kvd and etcd under disk, network and CPU f
 
 # SEED alone runs one seed and prints its timeline.
 .PHONY: sim
-sim: ## simulate whole clusters: SEEDS (120) seeds from SEED (0), or FOR a time; VERBOSE=1 adds the members' logs
+sim: ## simulate whole clusters: the stored plans or one PLAN; or SEEDS random plans from SEED, or FOR a time
 	$(GO) run -tags simulation ./internal/sim/simulate -binary $(BIN)/sim/cluster -seed $(or $(SEED),0) $(if $(VERBOSE),-verbose) \
-		$(if $(FOR),-for $(FOR),-seeds $(or $(SEEDS),$(if $(SEED),1,120 -require-goals)))
+		-plan '$(or $(PLAN),$(if $(SEED)$(SEEDS)$(FOR),,internal/sim/plans))' \
+		$(if $(FOR),-for $(FOR),-seeds $(or $(SEEDS),1)) $(if $(GOALS),-require-goals)
 
 .PHONY: sim-test
 sim-test: ## test the cluster simulator itself
