@@ -390,9 +390,9 @@ func lockScript() []step {
 		{line: "lock mine -- sh -c \"kill -9 $$\"", hide: lease},
 		{line: "lock mine /not/there", hide: lease},
 		{line: "lock mine --ttl=50 true", hide: lease},
-		{line: "lock mine", until: "\n\n", hide: lease}, // the key and its empty value
-		// A killed holder keeps its lock until its lease expires.
-		{line: "lock yours -w fields", until: "Count", hide: lease},
+		// A killed holder keeps its lock until its lease expires. An expiry during the script would change the revisions.
+		{line: "lock mine --ttl=3600", until: "\n\n", hide: lease}, // the key and its empty value
+		{line: "lock yours --ttl=3600 -w fields", until: "Count", hide: lease},
 		{line: "lock mine --ttl=x"},
 		{line: "elect"},
 		{line: "elect a"},
