@@ -74,7 +74,7 @@ func newHostIn(t *testing.T, name, space string, more ...string) *host {
 // newHostIn boots a host of this release in a network namespace.
 func (d debian) newHostIn(t *testing.T, name, space string, more ...string) *host {
 	t.Helper()
-	h := &host{t: t, os: d, name: name, namespace: space, nspawnArgs: more, dir: filepath.Join(t.TempDir(), name)}
+	h := &host{t: t, os: d, name: name, namespace: space, nspawnArgs: more, dir: filepath.Join(upperLayerDir(t), name)}
 	for _, dir := range []string{"upper", "work", "root"} {
 		testkit.Must(t, os.MkdirAll(filepath.Join(h.dir, dir), 0o755))
 	}
@@ -90,6 +90,20 @@ func (d debian) newHostIn(t *testing.T, name, space string, more ...string) *hos
 		h.powerOff()
 	})
 	return h
+}
+
+// upperLayerDir returns a temporary directory that can hold the upper layer of an overlay. Linux rejects several
+// file systems there, including the overlay on which a container runs, so the directory may be in memory.
+func upperLayerDir(t *testing.T) string {
+	t.Helper()
+	dir := t.TempDir()
+	var info unix.Statfs_t
+	testkit.Must(t, unix.Statfs(dir, &info))
+	if info.Type != unix.EXT4_SUPER_MAGIC && info.Type != unix.XFS_SUPER_MAGIC && info.Type != unix.BTRFS_SUPER_MAGIC {
+		testkit.Must(t, unix.Mount("tmpfs", dir, "tmpfs", 0, "mode=0755"))
+		t.Cleanup(func() { testkit.Must(t, unix.Unmount(dir, unix.MNT_DETACH)) })
+	}
+	return dir
 }
 
 // step runs a subtest that depends on the state that the previous steps have left.
