@@ -47,6 +47,7 @@ jobs:
       image: golang:1.26-bookworm
       options: --privileged --init
     env:
+      GOCACHE: /var/cache/go-build
       GOTOOLCHAIN: auto
     steps:
       - uses: actions/checkout@v5
@@ -54,6 +55,14 @@ jobs:
           # The upgrade tests build packages from earlier commits.
           fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: .ci/delegate-cgroups
+      - uses: actions/cache@v4
+        with:
+          path: |
+            /go/pkg/mod
+            /var/cache/go-build
+            /var/cache/kvd-ci
+          key: test-${{ matrix.stages }}-${{ hashFiles('**/go.sum', 'go.mod', 'Makefile') }}
+          restore-keys: test-${{ matrix.stages }}-
+      - run: .ci/prepare-container
       - run: .ci/run setup-build setup-test
       - run: .ci/run --keep-going ${{ matrix.stages }}

@@ -33,8 +33,10 @@ jobs:
     # See ci.yaml for why the container is privileged.
     container:
       image: golang:1.26-bookworm
-      options: --privileged --init
+      # The booted hosts of 1.12.0's tests cannot start if /tmp is on an overlay.
+      options: --privileged --init --volume /tmp
     env:
+      GOCACHE: /var/cache/go-build
       GOTOOLCHAIN: auto
     steps:
       - uses: actions/checkout@v5
@@ -44,6 +46,15 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - if: matrix.stage == 'nightly-applications'
         uses: mamba-org/setup-micromamba@v2
-      - run: .ci/delegate-cgroups
+      # A cache for each nightly stage would displace those of ci.yaml.
+      - uses: actions/cache/restore@v4
+        with:
+          path: |
+            /go/pkg/mod
+            /var/cache/go-build
+            /var/cache/kvd-ci
+          key: test-e2e-${{ hashFiles('**/go.sum', 'go.mod', 'Makefile') }}
+          restore-keys: test-e2e-
+      - run: .ci/prepare-container
       - run: .ci/run setup-build setup-test
       - run: .ci/run ${{ matrix.stage }}
