@@ -30,7 +30,7 @@ PEER    := http://127.0.0.1:2380
 RUN_SOCKET = $(shell path='$(RUN_DIR)/kvd.sock'; [ $$(printf %s "$$path" | wc -c) -lt 100 ] && echo "$$path" || echo none)
 RUN_UI     = KVCTL_ENDPOINTS=unix://$(RUN_SOCKET) $(BIN)/kvctl ui
 
-# Debian's etcdctl 3.4. "make test" skips the tests that need it if it is unavailable.
+# Debian's etcdctl 3.4. "make compat" skips the tests that need it if it is unavailable.
 ETCDCTL34 := test/.cache/bin/etcdctl-3.4
 
 # The reference etcd binaries, at the paths where test/oracle caches them. ORACLE_ENV
@@ -49,9 +49,17 @@ BUILT   := KVD_TEST_KVD=$(abspath $(BIN))/kvd KVD_TEST_KVCTL=$(abspath $(BIN))/k
 
 .DEFAULT_GOAL := build
 
+COMMON_TARGETS := build run cluster test lint generate stress check
+
+# describe_targets PATTERN prints the help of the targets that match a regular expression.
+describe_targets = grep -hE "^($(1)):.*\#\# " $(MAKEFILE_LIST) | awk -F':.*\#\# ' '{printf "  %-21s %s\n", $$1, $$2}'
+
 .PHONY: help
 help: ## list the targets
-	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  %-18s %s\n", $$1, $$2}'
+	@echo 'For everyday work:'
+	@for target in $(COMMON_TARGETS); do $(call describe_targets,$$target); done
+	@printf '\nFor single test suites, packages and releases:\n'
+	@$(call describe_targets,[a-z0-9-]+) | grep -v $(COMMON_TARGETS:%=-e '^  % ')
 
 .PHONY: build
 build: ## build kvd and kvctl into bin/
@@ -81,13 +89,29 @@ cluster: build ## run three members on loopback, with their data in run/; FIRST 
 	@BIN=$(BIN) DIR=$(RUN_DIR) tools/cluster 3
 
 .PHONY: test
-test: oracle unit compat ## run the unit tests and the compatibility tests; NIGHTLY=1 adds all seeds and variants, also to other targets
+test: ## run the quick unit tests and a short comparison with etcd; FULL=1 runs all of both, and NIGHTLY=1 adds all seeds and variants
+ifneq ($(FULL)$(NIGHTLY),)
+test: oracle unit compat
+else
+test: GOTEST = $(GO) run -tags ci kvd/internal/testkit/gotest/run -allow-skips
+test: build oracle
+	@printf '\n== 1 of 2: comparing the responses of kvd and etcd\n'
+	@cd test && $(BUILT) KVD_COMPAT_OPS=2000 $(TEST) -count=1 -run '^TestEveryAnswerMatchesEtcd$$' ./compat
+	@printf '\n== 2 of 2: running the quick unit tests\n'
+	@$(UNIT) -short $(UNIT_PACKAGES)
+	@printf '\nThe comparison with etcd and the quick unit tests have passed. Not run:\n'
+	@printf '  make test FULL=1   the slow unit tests and all compatibility tests\n'
+	@printf '  make check         also faults, packages and booted hosts; needs root\n'
+endif
 
 # The longest packages mostly wait, and each holds one of the -p slots meanwhile. The tests
 # of cmd/kvd start whole clusters, so they belong to test-e2e.
+UNIT = $(ORACLE_ENV) $(TEST) -p 7 -tags invariants
+UNIT_PACKAGES = $(filter-out kvd/cmd/kvd,$(shell $(GO) list ./...))
+
 .PHONY: unit
 unit: ## run the unit tests with assertions enabled
-	$(ORACLE_ENV) $(TEST) -p 7 -tags invariants $(if $(NIGHTLY),-timeout 30m) $(filter-out kvd/cmd/kvd,$(shell $(GO) list ./...))
+	$(UNIT) $(if $(NIGHTLY),-timeout 30m) $(UNIT_PACKAGES)
 
 .PHONY: oracle
 oracle: $(ORACLE) ## build the reference etcd, etcdctl and etcdutl that the tests compare kvd with

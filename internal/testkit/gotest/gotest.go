@@ -13,6 +13,7 @@ import (
 	"maps"
 	"os"
 	"os/exec"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -26,7 +27,12 @@ const (
 
 // Run passes args to "go test". It prints what that command prints, plus a line for each slow test.
 // It ends with a summary of the failures, whose messages are hard to find among the members' logs.
+// If the first argument is -allow-skips, it lists the unexpected skips instead of failing.
 func Run(args []string, out io.Writer) error {
+	allowsSkips := len(args) > 0 && args[0] == "-allow-skips"
+	if allowsSkips {
+		args = args[1:]
+	}
 	cmd := exec.Command("go", append([]string{"test", "-json"}, args...)...)
 	cmd.Stderr = os.Stderr
 	events, err := cmd.StdoutPipe()
@@ -40,6 +46,10 @@ func Run(args []string, out io.Writer) error {
 	readErr := readEvents(events, r.handle)
 	events.Close() // After a read error, the command must not block on the pipe.
 	r.printSummary()
+	if allowsSkips {
+		r.printCounts()
+		r.skipped = nil
+	}
 	return errors.Join(readErr, cmd.Wait(), r.check())
 }
 
@@ -159,6 +169,25 @@ func (r *report) printSummary() {
 		fmt.Fprintf(r.out, "\nThe first %d lines of each failed test:\n%s", summaryLines, strings.Join(r.failed, ""))
 	}
 }
+
+// printCounts prints how many tests ran, and what the unexpectedly skipped ones need.
+func (r *report) printCounts() {
+	fmt.Fprintf(r.out, "\nTests and subtests: %d passed, %d failed, %d skipped for lack of a privilege or a program\n",
+		r.passed, len(r.failed), len(r.skipped))
+	counts := map[string]int{}
+	for _, output := range r.skipped {
+		reason := "no reason given"
+		if logged := logLine.FindAllStringSubmatch(output, -1); logged != nil {
+			reason = logged[len(logged)-1][1]
+		}
+		counts[reason]++
+	}
+	for _, reason := range slices.Sorted(maps.Keys(counts)) {
+		fmt.Fprintf(r.out, "%5d  %s\n", counts[reason], reason)
+	}
+}
+
+var logLine = regexp.MustCompile(`\.go:\d+: (.+)`)
 
 // check returns an error if tests that should have run did not.
 func (r *report) check() error {

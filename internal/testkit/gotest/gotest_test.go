@@ -29,6 +29,18 @@ func TestOnlyPassesAndExpectedSkipsSucceed(t *testing.T) {
 	}
 }
 
+func TestAllowedSkipsAreListedAndFailuresStillFail(t *testing.T) {
+	testkit.Slow(t)
+	for pattern, failed := range map[string]int{"Pass|Skip|Expected": 0, "Pass|Skip|Fail": 1} {
+		var out strings.Builder
+		err := Run([]string{"-allow-skips", "-vet=off", "-run", pattern, "./testdata/fixture"}, &out)
+		if (err != nil) != (failed > 0) {
+			t.Errorf("%s: got the error %v", pattern, err)
+		}
+		testkit.Contains(t, out.String(), fmt.Sprintf("2 passed, %d failed, 1 skipped", failed), "1  no such program\n")
+	}
+}
+
 func TestTheOutputEndsWithTheMessageOfAFailure(t *testing.T) {
 	testkit.Slow(t)
 	var out strings.Builder

@@ -1,7 +1,7 @@
 //go:build ci
 
-// Command run takes the place of "go test" in CI; see package gotest. The build tag keeps
-// "go install ./..." from installing it.
+// Command run takes the place of "go test" in CI and in "make test"; see package gotest. The build
+// tag keeps "go install ./..." from installing it.
 package main
 
 import (
