@@ -116,7 +116,7 @@ func (e *ConflictError) Unwrap() error { return e.cause }
 // Recorded describes what the service ran before.
 func (e *ConflictError) Recorded() string { return e.record.String() }
 
-// DataIsGone reports whether the recorded data is known to exist no longer. Only root can know that of a
+// DataIsGone reports whether the recorded data is known to exist no longer. Only root can check a
 // place over which a file system has been mounted.
 func (e *ConflictError) DataIsGone() bool { return e.record.Member == 0 || e.record.Database.isGone() }
 

@@ -32,7 +32,7 @@ func CheckInherited(ctx context.Context) (warnings []string, err error) {
 	} else if !strings.HasSuffix(groups, "0::/\n") { // A cgroup namespace would hide the name of a packaged service.
 		return nil, nil
 	}
-	// Without D-Bus, only root can query systemd. Its verdict is more exact than that of the files.
+	// Without D-Bus, only root can query systemd. That query is more reliable than the unit files.
 	if verdict := request(ctx, requestRestrictions); !errors.Is(verdict, ErrNoResponse) {
 		err = verdict
 	}
