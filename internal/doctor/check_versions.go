@@ -81,7 +81,7 @@ func (e *examination) checkHeldVersion(r *report) {
 	}
 }
 
-// fetchCheckOutputs adds the output of each failed check that holds up a restart. The metrics lack it, and
+// fetchCheckOutputs adds the output of each failed check that blocks a restart. The metrics lack it, and
 // only a local socket serves it.
 func (c *Cluster) fetchCheckOutputs(ctx context.Context, client *Client) {
 	waiting := c.filter((*Member).awaitsCheck)

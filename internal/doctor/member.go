@@ -125,7 +125,7 @@ func (m *Member) Symptoms() (all symptom.List) {
 	return all
 }
 
-// awaitsCheck reports whether a failed configuration check holds up the member's pending restart. That is
+// awaitsCheck reports whether a failed configuration check blocks the member's pending restart. That is
 // the only way in which a member up to 1.12.0 reports such a check.
 func (m *Member) awaitsCheck() bool {
 	return m.Up() && m.metrics != nil && m.metrics.restart.Reason == rolling.ForCheck
