@@ -56,6 +56,9 @@ const (
 // timeout of 2 s and the 1 s of a Kubernetes probe.
 const handshakeDelay = 500 * time.Millisecond
 
+// firstRenewalTimeout is how long a refused keepalive stream waits for its first request.
+const firstRenewalTimeout = 2 * time.Second
+
 var errNotCaughtUp = errors.New("the member has not caught up with its cluster since it started")
 
 // stateErrors are the errors of a read that a later Raft log entry can resolve.
@@ -173,11 +176,39 @@ func (g *startGate) redirectIfOutdated(ctx context.Context, r rule, err error) e
 
 // refusal returns the error that makes a client retry a request on another connection.
 //
-// gRPC retries a refused stream only once, and only if the request is small. etcd's Go client, which
-// sends its version, retries any unary request up to 100 times after one particular status.
+// gRPC retries a refused stream only once, and only if the request is small. etcd's Go client
+// retries any unary request up to 100 times after one particular status.
 func refusal(ctx context.Context) error {
-	if _, isUnary := unaryCallOf(ctx); isUnary && len(rpc.Metadata(ctx, versionKey)) > 0 {
+	if _, isUnary := unaryCallOf(ctx); isUnary && isEtcdGoClient(ctx) {
 		return rpc.Refusal{Status: status.New(codes.Unavailable, rpc.NoConnection)}
 	}
 	return rpc.Refusal{Status: status.New(codes.Unavailable, errNotCaughtUp.Error()), ResetStream: true}
+}
+
+// isEtcdGoClient reports whether the caller has sent its version, as etcd's Go client does.
+func isEtcdGoClient(ctx context.Context) bool { return len(rpc.Metadata(ctx, versionKey)) > 0 }
+
+// refuseStream takes the gate's error for a new stream, and returns the error that ends the stream.
+// It may block.
+//
+// If grpc-go retries a bidirectional stream, and the retry ends before its requests have been sent,
+// the caller gets io.EOF instead of the status. etcd's Go client treats that as a permanent error.
+func refuseStream(s rpc.Stream, name string, err error) error {
+	refused, isRefusal := errors.AsType[rpc.Refusal](err)
+	if !isRefusal || !isEtcdGoClient(s.Context()) {
+		return err
+	}
+	switch name {
+	case rpc.Watch:
+		refused.ResetStream = false // The client reopens the stream at once, without gRPC's retry.
+	case rpc.LeaseKeepAlive:
+		// This stream needs gRPC's retry, because the client pauses its renewals after an error.
+		received := make(chan error, 1)
+		go func() { received <- s.ReceiveProto(&pb.LeaseKeepAliveRequest{}) }() // It exits with the stream.
+		select {
+		case <-received:
+		case <-time.After(firstRenewalTimeout):
+		}
+	}
+	return refused
 }

@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -24,6 +25,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/resolver"
 	"google.golang.org/grpc/resolver/manual"
+	"google.golang.org/grpc/stats"
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/test/bufconn"
 	"google.golang.org/protobuf/proto"
@@ -226,6 +228,60 @@ func TestEtcdsClientSeesNoFailureWhileTwoMembersStart(t *testing.T) {
 			for _, s := range []*fakeMember{first, second} {
 				awaitRequests(t, s, name, 2, func() { testkit.Must(t, send(client)) })
 			}
+		})
+	}
+}
+
+// slowRetries delays a client between reopening a refused stream and sending on it, as a busy machine can.
+type slowRetries struct{ isRetry atomic.Bool }
+
+func (*slowRetries) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context { return ctx }
+func (*slowRetries) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Context   { return ctx }
+func (*slowRetries) HandleConn(context.Context, stats.ConnStats)                       {}
+
+func (s *slowRetries) HandleRPC(_ context.Context, event stats.RPCStats) {
+	switch event := event.(type) {
+	case *stats.Begin:
+		s.isRetry.Store(event.IsTransparentRetryAttempt)
+	case *stats.OutHeader:
+		if s.isRetry.Load() {
+			time.Sleep(20 * time.Millisecond)
+		}
+	}
+}
+
+func TestStreamsOfASlowEtcdClientSurviveRepeatedRefusals(t *testing.T) {
+	t.Parallel()
+	for name, send := range map[string]func(context.Context, *clientv3.Client) error{
+		rpc.Watch: func(ctx context.Context, c *clientv3.Client) error {
+			if r := <-c.Watch(ctx, "k", clientv3.WithCreatedNotify()); !r.Created {
+				return fmt.Errorf("the watch was not created: %w", r.Err())
+			}
+			return nil
+		},
+		rpc.LeaseKeepAlive: func(ctx context.Context, c *clientv3.Client) error {
+			_, err := c.KeepAliveOnce(ctx, 1)
+			return err
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := restarted(t)
+			testkit.Value(s.Propose(t.Context(), &state.Request{LeaseGrant: &pb.LeaseGrantRequest{ID: 1, TTL: 600}}, nil))(t)
+			client := testkit.Value(clientv3.New(clientv3.Config{
+				Endpoints: []string{serve(t, s, Options{}).Target()}, Logger: zap.NewNop(),
+				DialOptions: []grpc.DialOption{grpc.WithStatsHandler(&slowRetries{})},
+			}))(t)
+			defer client.Close()
+			done := make(chan error, 1)
+			go func() { done <- send(t.Context(), client) }()
+			awaitRequests(t, s, name, 5, func() {
+				if len(done) > 0 {
+					t.Fatalf("the client gave up: %v", <-done)
+				}
+			})
+			s.server.OpenGate()
+			testkit.Must(t, testkit.Receive(t, "the response", done))
 		})
 	}
 }
