@@ -3,6 +3,7 @@ package robust
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -79,8 +80,9 @@ type timedPut struct {
 	revision   int64 // 0: it failed
 }
 
-// measureCell runs a cluster through a fault and its recovery.
-func measureCell(t *testing.T, cell matrixCell) *cellResult {
+// measureCell runs a cluster through a fault and its recovery. In a timed cell, the fault lasts for
+// faultDuration. Otherwise it lasts at least as long, and until it is reported and the cluster serves.
+func measureCell(t *testing.T, cell matrixCell, timed bool) *cellResult {
 	server := oracle.UnderTest
 	if cell.server == "etcd" {
 		server = oracle.Etcd
@@ -90,7 +92,7 @@ func measureCell(t *testing.T, cell matrixCell) *cellResult {
 	for i := range c.Members {
 		r.callers.Go(func() { r.writeSteadily(i) })
 	}
-	r.waitPuts()
+	r.waitPuts(r.Others())
 	health := newHealthMonitor(c.cluster, cell)
 	r.assignRoles(cell.fault)
 	lifts := r.takeSteps(c, cell.fault.before)
@@ -107,16 +109,19 @@ func measureCell(t *testing.T, cell matrixCell) *cellResult {
 	begin := r.now()
 	lifts = append(lifts, r.takeSteps(c, cell.fault.during)...)
 	lastStep := r.now()
-	result.reported, result.reportedBy = health.watch(r.witness)
+	result.reported, result.reportedBy = health.watch(r.witness, !timed && cell.fault.report != reportNothing)
+	if !timed {
+		r.waitForService(cell.fault.expect)
+	}
 	end := r.now()
 	result.clientErrors = client.stop()
 	result.targetElected = r.electionsWon(r.affected) > wonByTargetsBefore
-	result.watchesDeliver = r.watchesCatchUp()
+	result.watchesDeliver = r.watchesCatchUp(gapLimit)
 	for _, lift := range slices.Backward(lifts) {
 		lift()
 	}
 
-	r.waitPuts()
+	r.waitPuts(r.Others())
 	result.leaseSurvives = r.exists(renewedKey)
 	result.leaderChanges = r.electionsWon(r.Others()) - wonBefore
 	result.violations = r.violations(r.drain())
@@ -249,11 +254,34 @@ func (r *cellRun) exists(key string) (found bool) {
 	return found
 }
 
-// waitPuts waits until every member has acknowledged a put that is sent from now on.
-func (r *cellRun) waitPuts() {
+// waitForService waits until the cluster provides what is expected of it while the fault is in effect.
+func (r *cellRun) waitForService(expect expectation) {
+	r.t.Helper()
+	if expect.has(targetServes) {
+		r.waitPuts(r.affected)
+	}
+	if !expect.has(staysAvailable) && !expect.has(writesResume) {
+		return
+	}
+	kv := pb.NewKVClient(r.Dial(r.witness))
+	testkit.Retry(r.t, "the abandoned lease expires during the fault", func(ctx context.Context) error {
+		response, err := kv.Range(ctx, &pb.RangeRequest{Key: []byte(abandonedKey)})
+		if response.GetCount() > 0 {
+			return errors.New("its key still exists")
+		}
+		return err
+	})
+	r.waitPuts(r.healthy) // These puts follow the expiry, so the watches must deliver it too.
+	if !r.watchesCatchUp(recoveryTimeout) {
+		r.t.Errorf("the watches did not catch up during the fault, within %s", recoveryTimeout)
+	}
+}
+
+// waitPuts waits until each of the members has acknowledged a put that is sent from now on.
+func (r *cellRun) waitPuts(members []int) {
 	r.t.Helper()
 	since := r.now()
-	for i := range r.Members {
+	for _, i := range members {
 		testkit.Eventually(r.t, fmt.Sprintf("member %d accepts writes", i), func() bool {
 			return r.acceptedWrites([]int{i}, since, forever)
 		})
@@ -275,8 +303,8 @@ func (r *cellRun) acceptedWrites(members []int, begin, end time.Duration) bool {
 }
 
 // watchesCatchUp reports whether the watches at the healthy members deliver all that has
-// been acknowledged there, within gapLimit. The history shows whether they skipped an event.
-func (r *cellRun) watchesCatchUp() bool {
+// been acknowledged there, within the limit. The history shows whether they skipped an event.
+func (r *cellRun) watchesCatchUp(limit time.Duration) bool {
 	var revision int64
 	r.mu.Lock()
 	for _, p := range r.puts {
@@ -285,7 +313,7 @@ func (r *cellRun) watchesCatchUp() bool {
 		}
 	}
 	r.mu.Unlock()
-	return testkit.RetryFor(gapLimit, func(context.Context) error {
+	return testkit.RetryFor(limit, func(context.Context) error {
 		for _, o := range r.observers {
 			if slices.Contains(r.healthy, o.home) && o.received.Load() < revision {
 				return fmt.Errorf("the watch at member %d is behind", o.home)

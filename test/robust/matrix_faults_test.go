@@ -44,7 +44,8 @@ func waitStep(d time.Duration) faultStep {
 	return applyTo(action(func(*matrixCluster, []int) {})).lasting(d)
 }
 
-// An expectation is a set of limits that kvd must meet, whatever etcd does. See missedLimits.
+// An expectation is a set of limits that kvd must meet, whatever etcd does. See missedLimits for
+// timed cells, and waitForService for the sample.
 type expectation int
 
 const (

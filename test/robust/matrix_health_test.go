@@ -49,10 +49,15 @@ func newHealthMonitor(c *cluster, cell matrixCell) *healthMonitor {
 }
 
 // watch takes faultDuration, and returns when and by what the fault was first reported,
-// or forever. It runs doctor on the host of the member given.
-func (h *healthMonitor) watch(doctorAt int) (after time.Duration, by string) {
+// or forever. It runs doctor on the host of the member given. With awaitReport, it continues
+// until there is a report, and fails the test if none comes.
+func (h *healthMonitor) watch(doctorAt int, awaitReport bool) (after time.Duration, by string) {
+	limit := faultDuration
+	if awaitReport {
+		limit = recoveryTimeout
+	}
 	begin := time.Now()
-	ctx, cancel := context.WithTimeout(h.t.Context(), faultDuration)
+	ctx, cancel := context.WithTimeout(h.t.Context(), limit)
 	defer cancel()
 	after = forever
 	var first sync.Once
@@ -75,6 +80,9 @@ func (h *healthMonitor) watch(doctorAt int) (after time.Duration, by string) {
 		monitors.Go(func() { report("doctor", h.waitDoctorFinds(ctx, doctorAt)) })
 	}
 	monitors.Wait()
+	if awaitReport && after == forever {
+		h.t.Errorf("the fault was not reported within %s", limit)
+	}
 	time.Sleep(faultDuration - time.Since(begin))
 	return after, by
 }

@@ -78,11 +78,11 @@ func (f packetFault) begin(c *matrixCluster, targets []int) func() {
 	w := c.wire
 	w.set(f.impairment)
 	return func() {
+		testkit.Eventually(c.t, "a packet is lost or delayed", func() bool {
+			return w.sum.lost.Load()+w.sum.delayed.Load() > 0
+		})
 		w.set(impairment{})
 		c.t.Log(w)
-		if w.sum.lost.Load()+w.sum.delayed.Load() == 0 {
-			c.t.Error("no packet was lost or delayed")
-		}
 	}
 }
 

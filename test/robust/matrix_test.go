@@ -8,20 +8,12 @@ import (
 	"slices"
 	"sync"
 	"testing"
-	"time"
 
 	"kvd/internal/testkit"
 )
 
 // matrixSample selects the cells that run by default.
 const matrixSample = `^kvd/((wal-150ms|wal-hung|mtu)/leader|restart/isolated|pair/killed-follower.brief-mtu)$`
-
-const (
-	// stallLimit is how long the test may go without CPU before its results are in doubt. The
-	// test is the members' disk and network, so a stall is a fault of all members.
-	stallLimit  = 250 * time.Millisecond
-	maxAttempts = 3
-)
 
 // A matrixCell is a server under a fault. Its name is like kvd/wal-150ms/leader.
 type matrixCell struct {
@@ -49,15 +41,17 @@ func matrixRuns() (runs []matrixCell) {
 	return runs
 }
 
-// TestFaultMatrix holds kvd to the limits in matrix_result_test.go under the faults in
-// matrix_faults_test.go, and compares it with etcd where both cells run.
+// TestFaultMatrix runs clusters through the faults in matrix_faults_test.go. By default it runs a
+// sample of the cells, and checks only what also holds on a busy machine.
 //
-// KVD_MATRIX is a regular expression that selects cells by name: "." for all, by default a
-// sample. If it is set, the results go to .cache/robust/fault-matrix.md in this module.
+// KVD_MATRIX is a regular expression that selects cells by name, such as "." for all. These cells are
+// timed, which needs an idle machine: kvd must meet the limits in matrix_result_test.go, and is compared
+// with etcd where both cells run. The results go to .cache/robust/fault-matrix.md in this module.
 // KVD_MATRIX_PARALLEL is how many cells run at once.
 func TestFaultMatrix(t *testing.T) {
 	t.Parallel()
 	pattern := os.Getenv("KVD_MATRIX")
+	timed := pattern != ""
 	selected := testkit.Value(regexp.Compile(cmp.Or(pattern, matrixSample)))(t)
 	var (
 		running sync.WaitGroup
@@ -73,7 +67,7 @@ func TestFaultMatrix(t *testing.T) {
 		slots <- struct{}{}
 		running.Go(func() {
 			defer func() { <-slots }()
-			result := runCell(t, cell)
+			result := runCell(t, cell, timed)
 			mu.Lock()
 			defer mu.Unlock()
 			if result != nil {
@@ -97,7 +91,7 @@ func TestFaultMatrix(t *testing.T) {
 			}
 		}
 	}
-	if pattern != "" {
+	if timed {
 		path := filepath.Join("..", ".cache", "robust", "fault-matrix.md")
 		testkit.Must(t, os.MkdirAll(filepath.Dir(path), 0o755))
 		testkit.Must(t, os.WriteFile(path, []byte(matrixTable(results)), 0o644))
@@ -105,34 +99,24 @@ func TestFaultMatrix(t *testing.T) {
 }
 
 // runCell runs a cell as a subtest. It returns nil if that was skipped or ended early.
-//
-// A cell that misses a limit while the machine stalls says nothing about kvd, and is
-// repeated. A wrong history or hash always fails the test.
-func runCell(t *testing.T, cell matrixCell) (result *cellResult) {
-	for attempt, again := 1, true; again; attempt++ {
-		result, again = nil, false
-		t.Run(cell.String(), func(t *testing.T) {
-			result = measureCell(t, cell)
-			t.Logf("%s: %s", cell, result)
-			if cell.server == "etcd" {
-				for _, violation := range result.violations {
-					t.Log(violation)
-				}
-				return
-			}
+func runCell(t *testing.T, cell matrixCell, timed bool) (result *cellResult) {
+	t.Run(cell.String(), func(t *testing.T) {
+		result = measureCell(t, cell, timed)
+		t.Logf("%s: %s", cell, result)
+		if cell.server == "etcd" {
 			for _, violation := range result.violations {
-				t.Error(violation)
+				t.Log(violation)
 			}
-			missed := result.missedLimits(cell.fault)
-			again = len(missed) > 0 && result.stalled > stallLimit && attempt < maxAttempts
-			if again {
-				t.Logf("repeating the cell, since the machine stalled for %s: %q", result.stalled.Round(time.Millisecond), missed)
-				return
-			}
-			for _, limit := range missed {
+			return
+		}
+		for _, violation := range result.violations {
+			t.Error(violation)
+		}
+		if timed {
+			for _, limit := range result.missedLimits(cell.fault) {
 				t.Errorf("%s: %s", cell, limit)
 			}
-		})
-	}
+		}
+	})
 	return result
 }
