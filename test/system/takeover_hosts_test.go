@@ -84,6 +84,21 @@ func (c *etcdCluster) start(config clientv3.Config) {
 	c.load = startLoad(c.test(), c.clientNamespace, config)
 }
 
+// measureEtcdPause measures a rolling restart of etcd as the control for expectNoPause, in the nightly
+// run only. Call it before starting services that a restart of etcd would disturb.
+func (c *etcdCluster) measureEtcdPause() {
+	c.test().Helper()
+	if !testkit.IsNightly() {
+		return
+	}
+	c.load.etcdPause = c.load.measurePause(c.test(), "rolling restart of etcd", func() {
+		for _, h := range c.hostGroup {
+			h.run("systemctl restart etcd")
+			c.load.expectNoLoss(h.t) // It also waits until the member has caught up.
+		}
+	})
+}
+
 // takeOver moves hosts to kvd, one at a time. kvd must run as user.
 func (c *etcdCluster) takeOver(user string, hosts ...*host) {
 	c.test().Helper()

@@ -18,18 +18,23 @@ import (
 )
 
 const (
-	// maxPause is the longest time without an acknowledged write that a takeover or rollback may cause.
-	maxPause = 2 * time.Second
+	// In the nightly run, a takeover or rollback may pause writes for twice as long as a restart of etcd
+	// does, plus pauseMargin. The margin allows for writes that a leadership transfer drops.
+	pauseMargin = 2 * time.Second
+	// electionPause is the shortest pause of an election with a timeout of 5 s and heartbeats of up to 1 s.
+	// It caps the limit, so that a slow restart of etcd cannot excuse a missed leadership transfer.
+	electionPause = 4 * time.Second
 
-	writeTimeout  = 500 * time.Millisecond
-	writeInterval = 20 * time.Millisecond
-	loadPrefix    = "load/"
+	minWriteTimeout = 500 * time.Millisecond
+	writeInterval   = 20 * time.Millisecond
+	loadPrefix      = "load/"
 )
 
 // load is a client in the test process that writes to the members in turn until the test ends.
 // Every attempt uses a new key, so a write that timed out cannot overwrite an acknowledged one.
 type load struct {
-	members []pb.KVClient
+	members   []pb.KVClient
+	etcdPause time.Duration // the longest in a rolling restart of etcd; see measureEtcdPause
 
 	mu     sync.Mutex
 	writes []acknowledgedWrite // append-only, in the order of acknowledgement
@@ -67,14 +72,19 @@ func startLoad(t *testing.T, namespace *oracle.Namespace, config clientv3.Config
 }
 
 func (l *load) run(ctx context.Context) {
+	lastSuccess := time.Now()
 	for i := 0; ctx.Err() == nil; i++ {
 		value := strconv.Itoa(i)
-		attempt, cancel := context.WithTimeout(ctx, writeTimeout)
+		// A short timeout keeps a dropped write from looking like a long pause. It grows once the pause
+		// exceeds electionPause, so that writes also succeed on a slow machine.
+		timeout := max(minWriteTimeout, time.Since(lastSuccess)/8)
+		attempt, cancel := context.WithTimeout(ctx, timeout)
 		response, err := l.members[i%len(l.members)].Put(attempt, &pb.PutRequest{Key: []byte(loadPrefix + value), Value: []byte(value)})
 		cancel()
 		if err == nil {
+			lastSuccess = time.Now()
 			l.mu.Lock()
-			l.writes = append(l.writes, acknowledgedWrite{value, response.GetHeader().GetRevision(), time.Now()})
+			l.writes = append(l.writes, acknowledgedWrite{value, response.GetHeader().GetRevision(), lastSuccess})
 			l.mu.Unlock()
 		}
 		time.Sleep(writeInterval)
@@ -96,10 +106,21 @@ func (l *load) waitForWrite(t *testing.T) int {
 	return next
 }
 
-// expectNoPause runs do and fails the test if more than maxPause passes between two acknowledgements.
-// The measurement extends to the first write after do, so it includes a pause that outlasts do.
-// A test that calls it must not be parallel.
+// expectNoPause runs do, after which writes must continue. The nightly run also compares the longest
+// pause with etcd's, so there the test must not be parallel.
 func (l *load) expectNoPause(t *testing.T, what string, do func()) {
+	t.Helper()
+	pause := l.measurePause(t, what, do)
+	limit := min(2*l.etcdPause+pauseMargin, electionPause)
+	if testkit.IsNightly() && pause >= limit {
+		t.Errorf("%s: writes paused for %s, want less than %s; a restart of etcd paused them for %s",
+			what, pause, limit, l.etcdPause)
+	}
+}
+
+// measurePause runs do, and logs and returns the longest time between two acknowledgements.
+// The measurement extends to the first write after do, so it includes a pause that outlasts do.
+func (l *load) measurePause(t *testing.T, what string, do func()) time.Duration {
 	t.Helper()
 	first := l.waitForWrite(t)
 	do()
@@ -114,9 +135,7 @@ func (l *load) expectNoPause(t *testing.T, what string, do func()) {
 	}
 	t.Logf("%s: %d writes in %.1f s; the longest pause was %d ms and ended at %s",
 		what, len(writes), writes[len(writes)-1].at.Sub(writes[0].at).Seconds(), longest.Milliseconds(), ended.Format("15:04:05.000"))
-	if longest > maxPause {
-		t.Errorf("%s: writes paused for %s, want at most %s", what, longest, maxPause)
-	}
+	return longest
 }
 
 // expectNoLoss checks that every member has every acknowledged write at its original revision.

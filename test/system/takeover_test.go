@@ -11,9 +11,6 @@ import (
 	"kvd/test/oracle"
 )
 
-// The tests in this file measure pauses in writes, so they do not run in parallel, and they need an
-// otherwise idle machine.
-
 // plainEtcdEnvironment configures member $N of a cluster without TLS.
 const plainEtcdEnvironment = `ETCD_NAME="kvd$N"
 ETCD_LISTEN_CLIENT_URLS="http://10.78.0.$N:2379,http://127.0.0.1:2379"
@@ -105,10 +102,14 @@ test "$(/usr/bin/etcdctl member list | grep -c ', started, kvd[123], ')" = 3
 
 // TestTakeoverOfDebianPackage moves Debian 13's etcd 3.5 to kvd and back, and then to kvd for good.
 func TestTakeoverOfDebianPackage(t *testing.T) {
+	if !testkit.IsNightly() { // See expectNoPause.
+		t.Parallel()
+	}
 	c := newPackagedCluster(t, debian13, "3.5.")
 	all := c.hostGroup
 	one, two, three := all[0], all[1], all[2]
 	c.start(clientv3.Config{})
+	c.measureEtcdPause()
 	c.startDependents()
 	c.writeEach("/root/script", etcdctlScript)
 	c.runConcurrently("sh script")
@@ -260,7 +261,7 @@ LimitNOFILE=40000
 WantedBy=multi-user.target
 `
 
-// kubesprayEnvironment has Kubespray's election timeout of 5 seconds, so any election exceeds maxPause.
+// kubesprayEnvironment has Kubespray's election timeout of 5 seconds, so an election fails expectNoPause.
 const kubesprayEnvironment = `ETCD_NAME=etcd$N
 ETCD_DATA_DIR=/var/lib/etcd
 ETCD_LISTEN_CLIENT_URLS=https://10.78.0.$N:2379,https://127.0.0.1:2379
@@ -331,6 +332,7 @@ mkdir -m 0700 /var/lib/etcd`)
 func TestTakeoverOfKubesprayUnit(t *testing.T) {
 	testkit.Nightly(t)
 	c := newKubesprayCluster(t)
+	c.measureEtcdPause()
 	all := c.hostGroup
 	one, two, three := all[0], all[1], all[2]
 
@@ -478,6 +480,7 @@ useradd --system --shell /usr/sbin/nologin etcd
 install -d -o etcd -g etcd -m 0700 /var/lib/etcd
 chown -R etcd: /etc/etcd`)
 	c.start(clientv3.Config{})
+	c.measureEtcdPause()
 	one.startPatroni()
 
 	c.step("Patroni keeps its leader through the takeover and the reboots of other hosts", func() {
