@@ -20,59 +20,54 @@ import (
 	"kvd/test/oracle"
 )
 
-var full = flag.Bool("full", false, "run longer, check the latency, and measure etcd too; for a quiet machine")
+var full = flag.Bool("full", false, "run longer, and compare the latency with etcd's; for an idle machine")
 
 const (
-	callTimeout = 10 * time.Second
-	callEvery   = 10 * time.Millisecond
-	latencyGoal = 100 * time.Millisecond
-	longestRun  = time.Minute
+	callTimeout  = 10 * time.Second
+	callEvery    = 10 * time.Millisecond
+	longestRun   = time.Minute
+	quietLatency = 25 * time.Millisecond // of a put without neighbors; see waitForQuiet
+
+	// Where etcd serves every request, kvd's p99 may be twice etcd's plus latencyMargin.
+	latencyMargin = 100 * time.Millisecond
+	// Where etcd is killed or fails requests, its p99 depends on when that began. It then counts as
+	// callTimeout, and kvd must be 40 times as fast.
+	limitIfEtcdFails = callTimeout / 40
 )
 
+// TestOrdinaryClientIsServedBesideNoisyNeighbors measures a new member with each neighbor, and one with all
+// of them. With -full, it logs the figures for the table in test/bench/README.md.
 func TestOrdinaryClientIsServedBesideNoisyNeighbors(t *testing.T) {
-	eachNeighbourhood(t, oracle.Kvd(t), func(t *testing.T, r result) {
-		if r.killed {
-			t.Fatal("the member has ended")
-		}
-		if len(r.failures) > 0 {
-			t.Errorf("%d calls failed, the first with: %v", len(r.failures), r.failures[0])
-		}
-		if r.socketsMiB > memoryMax/4>>20 {
-			t.Errorf("the member's sockets have held %d MiB, more than lies outside its heap", r.socketsMiB)
-		}
-		if r.logBytes > 1<<20 {
-			t.Errorf("the member has logged %d bytes", r.logBytes)
-		}
-		if slowest := max(p99(r.puts), p99(r.gets)); *full && slowest >= latencyGoal {
-			t.Errorf("p99 is %v, want less than %v", slowest, latencyGoal)
-		}
-	})
-}
-
-// TestEtcdBesideNoisyNeighbors gives the other column of the table in test/bench/README.md.
-func TestEtcdBesideNoisyNeighbors(t *testing.T) {
-	if !*full {
-		testkit.SkipExpected(t, "make neighbours FULL=1 runs it")
-	}
-	eachNeighbourhood(t, oracle.Etcd(t), func(*testing.T, result) {})
-}
-
-// eachNeighbourhood measures a new member with each neighbor, and one with all of them.
-func eachNeighbourhood(t *testing.T, server oracle.Binary, check func(*testing.T, result)) {
 	memoryLimit(t) // skips
-	data, length := prepare(t, server), time.Second
+	kvdData := prepare(t, oracle.Kvd(t))
+	var etcdData string
+	length := time.Second
 	if *full {
+		etcdData = prepare(t, oracle.Etcd(t))
 		length = 8 * time.Second
 	}
 	run := func(name, does string, length time.Duration, neighbours ...int) {
 		t.Run(name, func(t *testing.T) {
-			m := startConfined(t, server, data)
+			limit := limitIfEtcdFails
+			if *full && name != fillsIndex { // etcd's index has no quota, so filling it would kill etcd.
+				t.Run("etcd", func(t *testing.T) { // Its processes exit before kvd starts.
+					etcd := measure(t, startConfined(t, oracle.Etcd(t), etcdData), neighbours, length)
+					t.Logf("%s: %v", does, etcd)
+					if !etcd.killed && len(etcd.failures) == 0 {
+						limit = 2*etcd.latency() + latencyMargin
+					}
+				})
+			}
+			m := startConfined(t, oracle.Kvd(t), kvdData)
 			if name == fillsIndex {
 				fillIndex(t, m)
 			}
 			r := measure(t, m, neighbours, length)
 			t.Logf("%s: %v", does, r)
-			check(t, r)
+			r.expectServed(t)
+			if *full && r.latency() > limit {
+				t.Errorf("p99 is %v, want at most %v", r.latency(), limit)
+			}
 		})
 	}
 	var everybody []int
@@ -87,9 +82,7 @@ func eachNeighbourhood(t *testing.T, server oracle.Binary, check func(*testing.T
 			withFullIndex = together
 		}
 		run("all", "all together", together, everybody[:i]...)
-		if server.Name == "kvd" { // etcd's index has no quota
-			run(n.name, n.does, withFullIndex, everybody...)
-		}
+		run(n.name, n.does, withFullIndex, everybody...)
 	}
 }
 
@@ -109,6 +102,25 @@ func (r result) String() string {
 	return fmt.Sprintf("p99 of a put %v, of a get %v; %d of %d failed; %d slow syncs; %d MiB, %d in sockets; killed: %t; served: %s",
 		p99(r.puts), p99(r.gets), len(r.failures), len(r.puts)+len(r.gets), r.slowSyncs, r.peakMiB, r.socketsMiB, r.killed, strings.Join(r.neighbours, ", "))
 }
+
+func (r result) expectServed(t *testing.T) {
+	t.Helper()
+	if r.killed {
+		t.Fatal("the member has ended")
+	}
+	if len(r.failures) > 0 {
+		t.Errorf("%d calls failed, the first with: %v", len(r.failures), r.failures[0])
+	}
+	if r.socketsMiB > memoryMax/4>>20 {
+		t.Errorf("the member's sockets have held %d MiB, more than lies outside its heap", r.socketsMiB)
+	}
+	if r.logBytes > 1<<20 {
+		t.Errorf("the member has logged %d bytes", r.logBytes)
+	}
+}
+
+// latency returns the p99 of the slower operation.
+func (r result) latency() time.Duration { return max(p99(r.puts), p99(r.gets)) }
 
 func p99(latencies []time.Duration) time.Duration {
 	return slices.Sorted(slices.Values(latencies))[len(latencies)*99/100].Round(100 * time.Microsecond)
@@ -208,7 +220,7 @@ func (c *ordinaryClient) waitForQuiet(ctx context.Context, t *testing.T) {
 		for range 20 {
 			begin := time.Now()
 			testkit.Must(t, c.put(ctx, c.conn, nil))
-			if time.Since(begin) > latencyGoal/4 {
+			if time.Since(begin) > quietLatency {
 				quietSince = time.Now()
 			}
 		}
