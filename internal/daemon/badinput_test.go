@@ -202,7 +202,8 @@ func TestUnboundedHeadersAreRejected(t *testing.T) {
 }
 
 // TestThousandsOfIdleConnectionsDoNotAffectClients opens connections that send no request. Most do not
-// even start a TLS handshake, and the rest only complete one.
+// even start a TLS handshake, and the rest only complete one. TestSilentConnectionIsEvictedBeforeItTimesOut in
+// internal/transport/listen shows that new clients do not wait for the handshake timeout.
 func TestThousandsOfIdleConnectionsDoNotAffectClients(t *testing.T) {
 	d, a := startSecure(t)
 	address := d.client(t)
@@ -239,24 +240,10 @@ func TestThousandsOfIdleConnectionsDoNotAffectClients(t *testing.T) {
 	open(shaken, func() (net.Conn, error) {
 		return tls.DialWithDialer(&net.Dialer{Timeout: testkit.Timeout}, "tcp", address, config)
 	})
-	for try := 1; ; try++ { // Retry, because a busy machine can be as slow as a port that waits for silent clients.
-		open(silent, func() (net.Conn, error) { return net.DialTimeout("tcp", address, testkit.Timeout) })
-		began := time.Now()
-		testkit.Must(t, put(t, good, "k", "on a connection that was there"))
-		for range 3 {
-			testkit.Must(t, put(t, secureClient(t, address, a.ClientConfig()), "k", "on a new one"))
-		}
-		took := time.Since(began)
-		if took <= 8*time.Second {
-			break
-		}
-		if try == 5 {
-			t.Fatalf("new clients waited %s", took)
-		}
-		for _, conn := range conns[shaken/8*8:] {
-			conn.Close()
-		}
-		conns = conns[:shaken/8*8]
+	open(silent, func() (net.Conn, error) { return net.DialTimeout("tcp", address, testkit.Timeout) })
+	testkit.Must(t, put(t, good, "k", "on a connection that was there"))
+	for range 3 {
+		testkit.Must(t, put(t, secureClient(t, address, a.ClientConfig()), "k", "on a new one"))
 	}
 	each := (memory() - before) / (silent + shaken)
 	t.Log(fmt.Sprint(each, " bytes of memory a connection, both of its ends"))

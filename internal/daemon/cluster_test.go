@@ -79,22 +79,16 @@ func TestClusterFormsWithEachKindOfPeerConnection(t *testing.T) {
 // A leader that stops transfers leadership before it exits, so clients do not wait for an election.
 func TestStoppingLeaderTransfersLeadership(t *testing.T) {
 	all := clusterOf(t, 3, "http", "--election-timeout=10000")
-	for try := 1; ; try++ { // Retry, because a busy machine may be as slow as an election.
-		leader := leaderOf(t, all)
-		testkit.Must(t, all[leader].stop(t))
-		all[leader].log.wait(t, "transferred leadership", 0)
-		began := time.Now()
-		testkit.Must(t, put(t, all[(leader+1)%3].dial(t), "k", "v"))
-		took := time.Since(began)
-		if took <= 9*time.Second {
-			return
-		}
-		if try == 3 {
-			t.Fatalf("a put after the leader had stopped took %v, as long as an election", took)
-		}
-		all[leader] = run(t, Inputs{Config: all[leader].config})
-		all[leader].ready(t)
-	}
+	leader := leaderOf(t, all)
+	testkit.Must(t, all[leader].stop(t))
+	next, last := all[(leader+1)%3], all[(leader+2)%3]
+	logsAtExit := next.log.String() + last.log.String()
+	successor := field(all[leader].log.wait(t, "transferred leadership", 0), "to")
+	ctx, cancel := context.WithTimeout(t.Context(), testkit.Timeout)
+	defer cancel()
+	term := testkit.Value(next.dial(t).Put(ctx, "k", "v"))(t).Header.RaftTerm
+	// The term of the put began at the old leader's request, and before the old leader exited.
+	testkit.Contains(t, logsAtExit, "received MsgTimeoutNow", fmt.Sprintf("%s became leader at term %d", successor, term))
 }
 
 // The leader of a two-member cluster is removed, and the other member continues as a single-member

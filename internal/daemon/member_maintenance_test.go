@@ -4,10 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"net/http"
 	"net/http/httptest"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -66,24 +66,35 @@ func TestMustReplaceOnlyIfARestartCannotHelp(t *testing.T) {
 // A member has several URLs so that it can be reached when one of them does not work.
 func TestAMembersVersionIsFoundAtItsSecondURL(t *testing.T) {
 	t.Parallel()
-	deaf, err := net.Listen("tcp", "127.0.0.1:0") // accepts connections but never responds
-	testkit.Must(t, err)
-	defer deaf.Close()
+	broken := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }))
+	defer broken.Close()
 	good := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		w.Write([]byte(`{"etcdserver":"3.7.5"}`))
 	}))
 	defer good.Close()
-	client := peer.NewClient(peer.ClientOptions{})
+	client := peer.NewClient(peer.ClientOptions{Election: testkit.Timeout}) // extends the client's timeouts
 	defer client.Close()
-	var v string
-	for try := 0; try < 5 && v == ""; try++ { // A busy machine may miss the timeout.
-		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second) // Each URL gets half of the timeout.
-		v, err = maintenancePeers{client: client}.Version(ctx, member.Member{PeerURLs: []string{"http://" + deaf.Addr().String(), good.URL}})
-		cancel()
-	}
+	v, err := maintenancePeers{client: client}.Version(t.Context(), member.Member{PeerURLs: []string{broken.URL, good.URL}})
 	if err != nil || v != "3.7.5" {
 		t.Errorf("%q, %v", v, err)
 	}
+}
+
+func TestASilentURLLeavesTimeForTheNext(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+		defer cancel()
+		began := time.Now()
+		got, err := firstResponse(ctx, []string{"silent", "good"}, func(ctx context.Context, url string) (string, error) {
+			if url == "silent" {
+				<-ctx.Done()
+			}
+			return url, ctx.Err()
+		})
+		if took := time.Since(began); err != nil || got != "good" || took != 5*time.Second {
+			t.Errorf("%q, %v after %v", got, err, took)
+		}
+	})
 }
 
 // Nothing that is left for later would survive a crash, because the version then looks held.

@@ -55,6 +55,20 @@ func TestSilentConnectionsDoNotLockClientsOut(t *testing.T) {
 	}
 }
 
+// The port is opened as the daemon opens it, with the default time until an eviction.
+func TestSilentConnectionIsEvictedBeforeItTimesOut(t *testing.T) {
+	if defaultEvictAfter > defaultHandshakeTimeout/2 {
+		t.Errorf("an eviction after %v saves little of the timeout of %v", defaultEvictAfter, defaultHandshakeTimeout)
+	}
+	ca := testkit.NewCA(t)
+	port := openRole(t, secureRole(t, ca, Options{MaxHandshakes: 1, HandshakeTimeout: time.Hour}))[0]
+	serveEcho(t, port)
+	silent(t, port, 1)
+	if !echoes(t, port, ca.ClientConfig()) {
+		t.Error("an active client was locked out")
+	}
+}
+
 func isTimeout(err error) bool {
 	failed, ok := err.(net.Error) //nolint:errorlint // the connection returns the error unwrapped
 	return ok && failed.Timeout()
