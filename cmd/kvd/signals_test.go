@@ -75,24 +75,9 @@ func TestDuplicateSignalCountsOnce(t *testing.T) {
 	t.Errorf("status %d", status)
 }
 
-// The test stops a member while clients write and watch. It retries because a single shutdown may
-// be slow on a busy machine.
+// The test stops a member while clients write and watch. TestStopEndsStreamsImmediately in internal/api shows that
+// a watch does not delay the shutdown.
 func TestSIGTERMLosesNoAcknowledgedWrite(t *testing.T) {
-	var all []time.Duration
-	for len(all) < 10 {
-		took := stopUnderLoad(t)
-		if took < 5*time.Second || t.Failed() {
-			return
-		}
-		all = append(all, took)
-	}
-	t.Errorf("the shutdowns took %v, although nothing was blocked", all)
-}
-
-// stopUnderLoad starts a member, stops it under load, and checks that it kept all acknowledged
-// writes. It returns how long the shutdown took.
-func stopUnderLoad(t *testing.T) (took time.Duration) {
-	t.Helper()
 	dir := t.TempDir()
 	p := launch(t, command(t, nil, flags(dir)...))
 	c := dial(t, p.client(t))
@@ -117,9 +102,7 @@ func stopUnderLoad(t *testing.T) (took time.Duration) {
 	if e, ok := <-events; !ok || len(e.Events) == 0 { // The puts do not wait for the watch.
 		t.Error("the watch saw nothing")
 	}
-	began := time.Now()
 	p.stop(t)
-	took = time.Since(began)
 	c.Close()
 	writing.Wait()
 
@@ -133,7 +116,6 @@ func stopUnderLoad(t *testing.T) (took time.Duration) {
 	if len(acknowledged) > 0 {
 		t.Errorf("%d acknowledged puts are lost, as %v", len(acknowledged), acknowledged)
 	}
-	return took
 }
 
 func signalSelf(t *testing.T, s syscall.Signal) {
