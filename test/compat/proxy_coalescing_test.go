@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/http"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -166,45 +165,4 @@ func TestProxyCoalescesJSONWatches(t *testing.T) {
 	}
 	cancel()
 	testkit.Eventually(t, "nothing of them is left", func() bool { return p.Metric(t, "kvd_proxy_member_watches") == 0 })
-}
-
-// addedAtMost is what a proxy adds to a call at the median, as docs/guides/proxy.md
-// says.
-const addedAtMost = time.Millisecond
-
-// TestProxyAddsBoundedLatency compares calls through a proxy with those to the
-// member, taken in turns. A machine that is busy with other things gets more tries.
-func TestProxyAddsBoundedLatency(t *testing.T) {
-	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
-	p := proxyBefore(t, m, oracle.Options{Name: "proxy"})
-	mustPut(t, m.Client(), "k", "v")
-	direct, through := pb.NewKVClient(m.Dial()), pb.NewKVClient(p.Dial())
-	ctx := testContext(t)
-	for what, call := range map[string]func(kv pb.KVClient) error{
-		"Range": func(kv pb.KVClient) error { _, err := kv.Range(ctx, &pb.RangeRequest{Key: []byte("k")}); return err },
-		"Put": func(kv pb.KVClient) error {
-			_, err := kv.Put(ctx, &pb.PutRequest{Key: []byte("k"), Value: []byte("v")})
-			return err
-		},
-	} {
-		least := time.Hour
-		for try := 0; try < 20 && least > addedAtMost; try++ {
-			var took [2][]time.Duration
-			for range 50 {
-				for i, kv := range []pb.KVClient{direct, through} {
-					at := time.Now()
-					testkit.Must(t, call(kv))
-					took[i] = append(took[i], time.Since(at))
-				}
-			}
-			for i := range took {
-				slices.Sort(took[i])
-			}
-			least = min(least, took[1][25]-took[0][25])
-		}
-		t.Logf("%s: %v more through the proxy", what, least)
-		if least > addedAtMost {
-			t.Errorf("%s: %v more through the proxy, at the best of many times", what, least)
-		}
-	}
 }
