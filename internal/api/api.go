@@ -102,7 +102,7 @@ func New(o Options, deps Dependencies) *Server {
 		o:         o.Complete(),
 		member:    timedMember{deps.Member, deps.Tracer},
 		store:     deps.Store,
-		gate:      &startGate{self: deps.ID, restored: deps.Restored, view: deps.Member.View, calls: open, opened: make(chan struct{})},
+		gate:      newStartGate(deps, open),
 		clusterID: deps.Cluster,
 		memberID:  deps.ID,
 		logger:    deps.Logger,

@@ -42,7 +42,7 @@ func (m *method) stream(s rpc.Stream, serve func(*streamCall) error) (err error)
 	defer c.releaseSlot()
 	if gate := m.dispatcher.gate; !gate.isOpen.Load() {
 		if err := gate.admit(c.ctx, m.rule, nil); err != nil {
-			return refuseStream(s, m.name, err)
+			return gate.refuseStream(s, m.name, err)
 		}
 		defer func() { err = gate.redirectIfOutdated(s.Context(), m.rule, err) }()
 	}

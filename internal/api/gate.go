@@ -36,6 +36,8 @@ type startGate struct {
 	view     func() *state.View
 	calls    *openCalls // cancels waiting requests at shutdown
 
+	firstRequestTimeout time.Duration // tests extend it
+
 	isOpen atomic.Bool
 	opened chan struct{} // closed after isOpen is set
 	once   sync.Once
@@ -56,8 +58,9 @@ const (
 // timeout of 2 s and the 1 s of a Kubernetes probe.
 const handshakeDelay = 500 * time.Millisecond
 
-// firstRenewalTimeout is how long a refused keepalive stream waits for its first request.
-const firstRenewalTimeout = 2 * time.Second
+// firstRequestTimeout is how long refuseStream waits. It must be short, because a reopened keepalive
+// stream is silent until a renewal is due, and should have moved to another member by then.
+const firstRequestTimeout = 100 * time.Millisecond
 
 var errNotCaughtUp = errors.New("the member has not caught up with its cluster since it started")
 
@@ -65,6 +68,13 @@ var errNotCaughtUp = errors.New("the member has not caught up with its cluster s
 var stateErrors = []error{
 	errPermissionDenied, errInvalidToken, rpctypes.ErrGRPCUserEmpty, rpctypes.ErrGRPCAuthOldRevision,
 	rpctypes.ErrGRPCFutureRev, errCorrupt, errLearner,
+}
+
+func newStartGate(deps Dependencies, calls *openCalls) *startGate {
+	return &startGate{
+		self: deps.ID, restored: deps.Restored, view: deps.Member.View, calls: calls,
+		firstRequestTimeout: firstRequestTimeout, opened: make(chan struct{}),
+	}
 }
 
 func (g *startGate) open() {
@@ -189,26 +199,29 @@ func refusal(ctx context.Context) error {
 func isEtcdGoClient(ctx context.Context) bool { return len(rpc.Metadata(ctx, versionKey)) > 0 }
 
 // refuseStream takes the gate's error for a new stream, and returns the error that ends the stream.
-// It may block.
 //
 // If grpc-go retries a bidirectional stream, and the retry ends before its requests have been sent,
-// the caller gets io.EOF instead of the status. etcd's Go client treats that as a permanent error.
-func refuseStream(s rpc.Stream, name string, err error) error {
+// the caller gets io.EOF instead of the status. etcd's Go client treats that as a permanent error,
+// so refuseStream waits briefly for its first request.
+func (g *startGate) refuseStream(s rpc.Stream, name string, err error) error {
 	refused, isRefusal := errors.AsType[rpc.Refusal](err)
-	if !isRefusal || !isEtcdGoClient(s.Context()) {
+	if !isRefusal || !isEtcdGoClient(s.Context()) || rpc.MethodOf(name).Kind != rpc.BidiStream {
 		return err
 	}
-	switch name {
-	case rpc.Watch:
-		refused.ResetStream = false // The client reopens the stream at once, without gRPC's retry.
-	case rpc.LeaseKeepAlive:
-		// This stream needs gRPC's retry, because the client pauses its renewals after an error.
-		received := make(chan error, 1)
-		go func() { received <- s.ReceiveProto(&pb.LeaseKeepAliveRequest{}) }() // It exits with the stream.
-		select {
-		case <-received:
-		case <-time.After(firstRenewalTimeout):
+	received := make(chan struct{})
+	go func() { // This goroutine exits with the stream, which ends when the caller returns.
+		defer close(received)
+		var request rpc.Message
+		if s.Receive(&request) == nil {
+			request.Free()
 		}
+	}()
+	select {
+	case <-received:
+	case <-time.After(g.firstRequestTimeout):
 	}
+	// A watch needs no retry by gRPC, because the client reopens it. KeepAliveOnce needs one if the
+	// stream has ended before its request.
+	refused.ResetStream = name != rpc.Watch
 	return refused
 }

@@ -322,6 +322,24 @@ func TestAPlainGRPCClientSeesNoFailureWhileAMemberStarts(t *testing.T) {
 	}
 }
 
+// etcd's client checks for due renewals every 500 ms. The refusal must not wait for the next one.
+func TestAnIdleKeepAliveStreamIsRefusedPromptly(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, l := restarted(t), bufconn.Listen(1<<20)
+		server := s.services(s, Options{}, slog.New(slog.DiscardHandler))
+		server.dispatcher.gate.firstRequestTimeout = firstRequestTimeout
+		dial := grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return l.DialContext(ctx) })
+		conn := servingOn(t, memoryListener{l}, "passthrough:///starting", s, server, dial)
+		ctx := metadata.AppendToOutgoingContext(t.Context(), versionKey, "3.7")
+		stream := testkit.Value(pb.NewLeaseClient(conn).LeaseKeepAlive(ctx))(t)
+		_ = stream.Context() // As in etcd's client, this call disables gRPC's retry.
+		began := time.Now()
+		if _, err := stream.Recv(); !wasRefused(err) || time.Since(began) > 250*time.Millisecond {
+			t.Errorf("%v after %v", err, time.Since(began))
+		}
+	})
+}
+
 func TestAClientOfOneMemberWaitsUntilItHasCaughtUp(t *testing.T) {
 	t.Parallel()
 	s := restarted(t)
