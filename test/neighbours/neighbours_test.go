@@ -30,9 +30,8 @@ const (
 
 	// Where etcd serves every request, kvd's p99 may be twice etcd's plus latencyMargin.
 	latencyMargin = 100 * time.Millisecond
-	// Where etcd is killed or fails requests, its p99 depends on when that began. It then counts as
-	// callTimeout, and kvd must be 40 times as fast.
-	limitIfEtcdFails = callTimeout / 40
+	// maxLatency applies whatever etcd does. Under most loads it is killed, and gives nothing to compare with.
+	maxLatency = 250 * time.Millisecond
 )
 
 // TestOrdinaryClientIsServedBesideNoisyNeighbors measures a new member with each neighbor, and one with all
@@ -48,13 +47,13 @@ func TestOrdinaryClientIsServedBesideNoisyNeighbors(t *testing.T) {
 	}
 	run := func(name, does string, length time.Duration, neighbours ...int) {
 		t.Run(name, func(t *testing.T) {
-			limit := limitIfEtcdFails
+			limit := maxLatency
 			if *full && name != fillsIndex { // etcd's index has no quota, so filling it would kill etcd.
 				t.Run("etcd", func(t *testing.T) { // Its processes exit before kvd starts.
 					etcd := measure(t, startConfined(t, oracle.Etcd(t), etcdData), neighbours, length)
 					t.Logf("%s: %v", does, etcd)
 					if !etcd.killed && len(etcd.failures) == 0 {
-						limit = 2*etcd.latency() + latencyMargin
+						limit = min(2*etcd.latency()+latencyMargin, maxLatency)
 					}
 				})
 			}

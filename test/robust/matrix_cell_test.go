@@ -105,7 +105,11 @@ func measureCell(t *testing.T, cell matrixCell, timed bool) *cellResult {
 	}
 
 	result := &cellResult{}
-	client := startBalancedClient(c.cluster)
+	timeout := sampleRequestTimeout
+	if timed {
+		timeout = requestTimeout
+	}
+	client := startBalancedClient(c.cluster, timeout)
 	begin := r.now()
 	lifts = append(lifts, r.takeSteps(c, cell.fault.during)...)
 	lastStep := r.now()

@@ -18,6 +18,9 @@ const (
 	requestInterval = 100 * time.Millisecond
 	requestTimeout  = 5 * time.Second
 	streamInterval  = 500 * time.Millisecond // between two new watches, and between two new leases
+
+	// sampleRequestTimeout allows for a busy machine. A request that hangs still fails within faultDuration.
+	sampleRequestTimeout = 12 * time.Second
 )
 
 // A balancedClient uses a cluster as an application does: through one clientv3.Client that knows all
@@ -25,6 +28,7 @@ const (
 // and leases, each on a stream of its own, because the balancer chooses a member once per stream.
 type balancedClient struct {
 	client  *clientv3.Client
+	timeout time.Duration // of a request
 	cancel  context.CancelFunc
 	running sync.WaitGroup
 
@@ -35,9 +39,9 @@ type balancedClient struct {
 type clientErrors struct{ failedRequests, canceledWatches, lostLeases int }
 
 // startBalancedClient returns a client that runs until its stop method is called or the test ends.
-func startBalancedClient(c *cluster) *balancedClient {
+func startBalancedClient(c *cluster, timeout time.Duration) *balancedClient {
 	members := map[string]*oracle.Member{}
-	config := clientv3.Config{DialTimeout: requestTimeout}
+	config := clientv3.Config{DialTimeout: timeout}
 	for _, m := range c.Members {
 		members[m.Address()] = m
 		config.Endpoints = append(config.Endpoints, m.ClientURL)
@@ -47,7 +51,7 @@ func startBalancedClient(c *cluster) *balancedClient {
 	}
 	config.DialOptions = []grpc.DialOption{grpc.WithContextDialer(connect)}
 	ctx, cancel := context.WithCancel(c.t.Context())
-	b := &balancedClient{client: oracle.NewClient(c.t, config), cancel: cancel}
+	b := &balancedClient{client: oracle.NewClient(c.t, config), timeout: timeout, cancel: cancel}
 	c.t.Cleanup(b.running.Wait)
 	b.repeat(ctx, requestInterval, b.request, &b.failedRequests)
 	b.repeat(ctx, streamInterval, b.watch, &b.canceledWatches)
@@ -80,7 +84,7 @@ func (b *balancedClient) repeat(ctx context.Context, interval time.Duration, do 
 
 // request alternates between puts and linearizable reads.
 func (b *balancedClient) request(ctx context.Context, n int) (ok bool) {
-	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	ctx, cancel := context.WithTimeout(ctx, b.timeout)
 	defer cancel()
 	if n%2 == 0 {
 		return errOf(b.client.Put(ctx, "balanced", fmt.Sprint(n))) == nil
@@ -102,7 +106,7 @@ func (b *balancedClient) watch(ctx context.Context, _ int) (ok bool) {
 func (b *balancedClient) keepLease(ctx context.Context, _ int) (ok bool) {
 	leases := clientv3.NewLease(b.client)
 	defer leases.Close()
-	grantCtx, cancel := context.WithTimeout(ctx, requestTimeout)
+	grantCtx, cancel := context.WithTimeout(ctx, b.timeout)
 	defer cancel()
 	lease, err := leases.Grant(grantCtx, int64(renewedTTL.Seconds()))
 	if err != nil {

@@ -44,8 +44,20 @@ func waitStep(d time.Duration) faultStep {
 	return applyTo(action(func(*matrixCluster, []int) {})).lasting(d)
 }
 
+// withSlowElections extends the election timeout, so that a busy machine causes no election. Temporary
+// faults are extended by the same factor.
+func (f matrixFault) withSlowElections() matrixFault {
+	const factor = 4
+	f.args = slices.Concat(f.args, electionFlag(factor*election))
+	f.during = slices.Clone(f.during)
+	for i := range f.during {
+		f.during[i].lasts *= factor
+	}
+	return f
+}
+
 // An expectation is a set of limits that kvd must meet, whatever etcd does. See missedLimits for
-// timed cells, and waitForService for the sample.
+// timed cells, and missedGuarantees and waitForService for the sample.
 type expectation int
 
 const (

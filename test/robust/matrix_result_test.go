@@ -94,18 +94,24 @@ func (f *failedChecks) check(ok bool, format string, args ...any) {
 }
 
 // missedLimits returns the expectations of a fault that a result misses.
-func (r *cellResult) missedLimits(f matrixFault) (missed failedChecks) {
+func (r *cellResult) missedLimits(f matrixFault) failedChecks {
+	missed := r.missedGuarantees(f)
 	missed.check(f.report == reportNothing || r.reported <= reportLimit,
 		"fault reported: %s, limit %s", inSeconds(r.reported), reportLimit)
 	if f.expect.has(staysAvailable) {
 		missed.check(r.gap <= gapLimit, "gap in writes: %s, limit %s", inSeconds(r.gap), gapLimit)
-		missed.check(r.leaseSurvives, "the renewed lease expired")
 		missed.check(r.expiry <= expiryLimit, "abandoned lease expired: %s, limit %s", inSeconds(r.expiry), expiryLimit)
 		missed.check(r.watchesDeliver, "watches fell behind by more than %s", gapLimit)
 	}
 	missed.check(!f.expect.has(targetServes) || r.affectedPercent >= affectedLimit,
 		"%d %% of the puts at the slow member succeeded", r.affectedPercent)
 	missed.check(!f.expect.has(writesResume) || r.writesResume, "writes did not resume at every healthy member")
+	return missed
+}
+
+// missedGuarantees is the part of missedLimits that limits no duration.
+func (r *cellResult) missedGuarantees(f matrixFault) (missed failedChecks) {
+	missed.check(!f.expect.has(staysAvailable) || r.leaseSurvives, "the renewed lease expired")
 	missed.check(!f.expect.has(keepsLeader) || r.leaderChanges == 0, "%d needless leader changes", r.leaderChanges)
 	missed.check(!f.expect.has(targetNotElected) || !r.targetElected, "an impaired member was elected")
 	missed.check(!f.expect.has(noClientErrors) || r.clientErrors == clientErrors{},

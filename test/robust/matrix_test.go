@@ -100,6 +100,9 @@ func TestFaultMatrix(t *testing.T) {
 
 // runCell runs a cell as a subtest. It returns nil if that was skipped or ended early.
 func runCell(t *testing.T, cell matrixCell, timed bool) (result *cellResult) {
+	if !timed && cell.fault.expect.has(keepsLeader) {
+		cell.fault = cell.fault.withSlowElections()
+	}
 	t.Run(cell.String(), func(t *testing.T) {
 		result = measureCell(t, cell, timed)
 		t.Logf("%s: %s", cell, result)
@@ -112,10 +115,12 @@ func runCell(t *testing.T, cell matrixCell, timed bool) (result *cellResult) {
 		for _, violation := range result.violations {
 			t.Error(violation)
 		}
+		missed := result.missedGuarantees
 		if timed {
-			for _, limit := range result.missedLimits(cell.fault) {
-				t.Errorf("%s: %s", cell, limit)
-			}
+			missed = result.missedLimits
+		}
+		for _, expectation := range missed(cell.fault) {
+			t.Errorf("%s: %s", cell, expectation)
 		}
 	})
 	return result

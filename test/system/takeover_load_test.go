@@ -18,6 +18,8 @@ import (
 )
 
 const (
+	// outagePause is a pause in writes that no busy machine explains.
+	outagePause = 30 * time.Second
 	// In the nightly run, a takeover or rollback may pause writes for twice as long as a restart of etcd
 	// does, plus pauseMargin. The margin allows for writes that a leadership transfer drops.
 	pauseMargin = 2 * time.Second
@@ -106,15 +108,17 @@ func (l *load) waitForWrite(t *testing.T) int {
 	return next
 }
 
-// expectNoPause runs do, after which writes must continue. The nightly run also compares the longest
+// expectNoPause runs do, which must cause no outage. The nightly run compares the longest
 // pause with etcd's, so there the test must not be parallel.
 func (l *load) expectNoPause(t *testing.T, what string, do func()) {
 	t.Helper()
 	pause := l.measurePause(t, what, do)
-	limit := min(2*l.etcdPause+pauseMargin, electionPause)
-	if testkit.IsNightly() && pause >= limit {
-		t.Errorf("%s: writes paused for %s, want less than %s; a restart of etcd paused them for %s",
-			what, pause, limit, l.etcdPause)
+	limit := outagePause
+	if testkit.IsNightly() {
+		limit = min(2*l.etcdPause+pauseMargin, electionPause)
+	}
+	if pause >= limit {
+		t.Errorf("%s: writes paused for %s, want less than %s", what, pause, limit)
 	}
 }
 
