@@ -188,7 +188,7 @@ test-applications: build ## run Patroni, CoreDNS and a Node.js client through a 
 	cd test && $(BUILT) KVD_TEST_APPLICATIONS=$(abspath $(APPLICATIONS)) $(GOTEST) -count=1 -timeout 20m -v -run '^TestApplications' ./patroni
 
 .PHONY: neighbours
-neighbours: build oracle ## test isolation from noisy neighbors; needs root and an idle machine; FULL=1 for the long version
+neighbours: build oracle ## test isolation from noisy neighbors; needs root; FULL=1 compares the latency with etcd, on an idle machine
 	cd test && $(BUILT) $(GOTEST) -vet=off -count=1 -timeout 30m -v ./neighbours $(if $(FULL),-full)
 
 # Tests opt in to the next two targets; see test/oracle/marks.go.
@@ -259,7 +259,7 @@ fault-matrix: build oracle ## compare kvd and etcd under disk, network and CPU f
 .PHONY: sim
 sim: ## simulate whole clusters: the stored plans or one PLAN; or SEEDS random plans from SEED, or FOR a time
 	$(GO) run -tags simulation ./internal/sim/simulate -binary $(BIN)/sim/cluster -seed $(or $(SEED),0) $(if $(VERBOSE),-verbose) \
-		-plan '$(or $(PLAN),$(if $(SEED)$(SEEDS)$(FOR),,internal/sim/plans))' \
+		-plan '$(or $(PLAN),$(if $(SEED)$(SEEDS)$(FOR)$(GOALS),,internal/sim/plans))' \
 		$(if $(FOR),-for $(FOR),-seeds $(or $(SEEDS),1)) $(if $(GOALS),-require-goals)
 
 .PHONY: sim-test
@@ -381,7 +381,7 @@ $(OLDER) $(UNCOORDINATED): test/.cache/system/packages-%:
 test-system: SYSTEM_TESTS := -skip '^TestTakeover'
 test-system: ## test the packages in booted Debian containers; needs root, debootstrap and systemd-nspawn
 test-takeover: SYSTEM_TESTS := -v -run '^TestTakeover'
-test-takeover: etcd35-latest etcd36 ## move etcd clusters to kvd and back in such containers; measures pauses, so it needs an idle machine
+test-takeover: etcd35-latest etcd36 ## move etcd clusters to kvd and back in such containers; NIGHTLY=1 compares the pauses with etcd, on an idle machine
 test-system test-takeover: system-packages
 	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) $(GOTEST) -parallel 16 -count=1 -timeout 40m ./system -hosts $(SYSTEM_TESTS)
 
