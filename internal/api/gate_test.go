@@ -236,8 +236,10 @@ func TestEtcdsClientSeesNoFailureWhileTwoMembersStart(t *testing.T) {
 type slowRetries struct{ isRetry atomic.Bool }
 
 func (*slowRetries) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context { return ctx }
-func (*slowRetries) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Context   { return ctx }
-func (*slowRetries) HandleConn(context.Context, stats.ConnStats)                       {}
+
+func (*slowRetries) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Context { return ctx }
+
+func (*slowRetries) HandleConn(context.Context, stats.ConnStats) {}
 
 func (s *slowRetries) HandleRPC(_ context.Context, event stats.RPCStats) {
 	switch event := event.(type) {
