@@ -19,6 +19,7 @@ import (
 	"kvd/internal/replica/bootstrap"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/datadir"
+	"kvd/internal/storage/vfs"
 	"kvd/internal/storage/wal"
 )
 
@@ -163,6 +164,10 @@ func read(dir string) (record, error) {
 	}
 	if err != nil {
 		return record{}, fmt.Errorf("cannot read where this service's data was: %w; if it has none, run 'rm %s'", err, path)
+	}
+	// On an overlay, 1.12.0 and 1.12.1 record the database as its own mount point.
+	if r.Database.Mount == r.Database.Path && vfs.Exists(r.Database.Path) {
+		r.Database.Mount = locationOf(r.Database.Path).Mount
 	}
 	return r, nil
 }

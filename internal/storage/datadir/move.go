@@ -91,6 +91,10 @@ func MountPointOf(dir string) string {
 	if err != nil || unix.Stat(dir, &own) != nil {
 		return ""
 	}
+	// On an overlay of several file systems, a file has another device than its directory.
+	if own.Mode&unix.S_IFMT != unix.S_IFDIR && !IsMountPoint(dir) {
+		return MountPointOf(filepath.Dir(dir))
+	}
 	var below []string
 	for dir != "/" && unix.Stat(filepath.Dir(dir), &parent) == nil && parent.Dev == own.Dev {
 		below = append(below, dir)
