@@ -19,7 +19,7 @@ const (
 	requestTimeout  = 5 * time.Second
 	streamInterval  = 500 * time.Millisecond // between two new watches, and between two new leases
 
-	// sampleRequestTimeout allows for a busy machine. A request that hangs still fails within faultDuration.
+	// sampleRequestTimeout allows for a busy machine. Only early requests can exceed it within faultDuration.
 	sampleRequestTimeout = 12 * time.Second
 )
 

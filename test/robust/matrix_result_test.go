@@ -109,7 +109,8 @@ func (r *cellResult) missedLimits(f matrixFault) failedChecks {
 	return missed
 }
 
-// missedGuarantees is the part of missedLimits that limits no duration.
+// missedGuarantees is the part of missedLimits that a busy machine can meet too, unless it stalls for an
+// election timeout or for most of renewedTTL.
 func (r *cellResult) missedGuarantees(f matrixFault) (missed failedChecks) {
 	missed.check(!f.expect.has(staysAvailable) || r.leaseSurvives, "the renewed lease expired")
 	missed.check(!f.expect.has(keepsLeader) || r.leaderChanges == 0, "%d needless leader changes", r.leaderChanges)

@@ -60,6 +60,13 @@ func (l location) isGone() bool {
 	return err == nil && errors.Is(unix.Fstatat(mount, within, new(unix.Stat_t), unix.AT_SYMLINK_NOFOLLOW), fs.ErrNotExist)
 }
 
+// isBelowOverlay reports whether mount is on an overlay file system, and path lies below it.
+func isBelowOverlay(path, mount string) bool {
+	var info unix.Statfs_t
+	within, err := filepath.Rel(mount, path)
+	return err == nil && filepath.IsLocal(within) && unix.Statfs(mount, &info) == nil && info.Type == unix.OVERLAYFS_SUPER_MAGIC
+}
+
 // SharedMount returns the mount point that holds both the record in dir and the database or the WAL. The
 // record cannot reveal that this mount is missing. The result is "" if there is none but the root file system.
 func SharedMount(dir string, c *config.Config) string {

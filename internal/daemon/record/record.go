@@ -19,7 +19,6 @@ import (
 	"kvd/internal/replica/bootstrap"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/datadir"
-	"kvd/internal/storage/vfs"
 	"kvd/internal/storage/wal"
 )
 
@@ -166,8 +165,8 @@ func read(dir string) (record, error) {
 		return record{}, fmt.Errorf("cannot read where this service's data was: %w; if it has none, run 'rm %s'", err, path)
 	}
 	// On an overlay, 1.12.0 and 1.12.1 record the database as its own mount point.
-	if r.Database.Mount == r.Database.Path && vfs.Exists(r.Database.Path) {
-		r.Database.Mount = locationOf(r.Database.Path).Mount
+	if r.Database.Mount == r.Database.Path && isBelowOverlay(r.Database.Path, r.WAL.Mount) {
+		r.Database.Mount = r.WAL.Mount
 	}
 	return r, nil
 }

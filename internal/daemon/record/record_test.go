@@ -135,14 +135,6 @@ func TestAStartMustNotLeaveDataOrTLSBehind(t *testing.T) {
 			h.remove("kvd/member")
 		}, "a file system has since been mounted"},
 
-		"recorded by 1.12.0 on an overlay, and the clock went back": {"", func(h *host) {
-			r := testkit.Value(read(h.path("kvd-rejoin")))(h.t)
-			r.Database.Mount = r.Database.Path
-			h.write("kvd-rejoin/service.json", string(testkit.Value(json.Marshal(r))(h.t)))
-			h.remove("kvd")
-			h.createData(written.Add(-time.Hour))
-		}, ""},
-
 		"TLS edited out":              {withTLS + `name = "a"`, func(h *host) { h.configure(`name = "a"`) }, ""},
 		"TLS moved":                   {`client-crl-file = "/a"`, func(h *host) { h.configure(""); h.environ = []string{"KVD_CLIENT_CRL_FILE=/a"} }, ""},
 		"other settings lost":         {`log-level = "debug"`, func(h *host) { h.configure(sample); h.remove("kvd") }, ""},
@@ -231,18 +223,32 @@ func TestTheGuardedOptionsExist(t *testing.T) {
 	}
 }
 
-func TestAFileOnAnOverlayIsNoMountPoint(t *testing.T) {
-	layers, merged := t.TempDir(), t.TempDir()
+func TestADatabaseOnAnOverlayIsNoMountPoint(t *testing.T) {
+	h, layers := newHost(t), t.TempDir()
 	if err := unix.Mount("layers", layers, "tmpfs", 0, ""); err != nil {
 		t.Skipf("mounting needs root: %v", err)
 	}
 	defer unix.Unmount(layers, unix.MNT_DETACH)
 	testkit.Must(t, errors.Join(os.Mkdir(layers+"/upper", 0o700), os.Mkdir(layers+"/work", 0o700)))
 	options := fmt.Sprintf("lowerdir=%s,upperdir=%s/upper,workdir=%[2]s/work,xino=off", t.TempDir(), layers)
-	testkit.Must(t, unix.Mount("overlay", merged, "overlay", 0, options))
-	defer unix.Unmount(merged, unix.MNT_DETACH)
-	testkit.Must(t, os.WriteFile(merged+"/db", nil, 0o600))
-	if got, want := locationOf(merged+"/db").Mount, locationOf(merged).Path; got != want {
-		t.Errorf("the mount point is %s, want %s", got, want)
+	testkit.Must(t, unix.Mount("overlay", h.root, "overlay", 0, options))
+	defer unix.Unmount(h.root, unix.MNT_DETACH)
+	h.configure("")
+	h.createData(time.Now())
+	if got := locationOf(pathsOf(h.config()).Database).Mount; got != h.root {
+		t.Errorf("the mount point is %s, want %s", got, h.root)
 	}
+
+	testkit.Must(t, Save(h.path("kvd-rejoin"), h.config(), datadir.Member))
+	r := testkit.Value(read(h.path("kvd-rejoin")))(t)
+	r.Database.Mount = r.Database.Path // as 1.12.0 records it
+	h.write("kvd-rejoin/service.json", string(testkit.Value(json.Marshal(r))(t)))
+
+	h.remove("kvd/member")
+	testkit.Must(t, h.check())
+
+	testkit.Must(t, os.MkdirAll(h.path("kvd/member/snap"), 0o700))
+	testkit.Must(t, unix.Mount("copy", h.path("kvd/member/snap"), "tmpfs", 0, ""))
+	h.createData(time.Now().Add(-time.Hour))
+	testkit.Contains(t, fmt.Sprint(h.check()), "a file system has since been mounted")
 }
