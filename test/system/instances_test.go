@@ -86,8 +86,10 @@ func TestUnitInstancesAreSeparateMembers(t *testing.T) {
 		h.run("systemctl stop kvd@west")
 		main, east := h.property("kvd", "MainPID"), h.property("kvd@east", "MainPID")
 		h.run("apt-get install -y --reinstall " + p.deb)
-		if h.property("kvd", "MainPID") == main || h.property("kvd@east", "MainPID") == east || h.property("kvd@west", "MainPID") != "0" {
-			h.t.Error("the restarted instances differ from those that were running")
+		h.waitForNewProcess("kvd", main)
+		h.waitForNewProcess("kvd@east", east)
+		if h.property("kvd@west", "MainPID") != "0" {
+			h.t.Error("the upgrade has started a stopped instance")
 		}
 		h.expect("kvctl --endpoints=127.0.0.1:12379 get whose", "east")
 		h.run("apt-get remove -y kvd")

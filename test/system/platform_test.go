@@ -54,10 +54,8 @@ func (h *host) upgradeIsHeldBack(report ...string) {
 func (h *host) upgradeRestarts(install string) {
 	h.t.Helper()
 	before := h.property("kvd", "MainPID")
-	out := h.run(install)
-	if after := h.property("kvd", "MainPID"); after == before {
-		h.t.Fatalf("process %s was not replaced:\n%s", before, out)
-	}
+	h.t.Log(h.run(install))
+	h.waitForNewProcess("kvd", before) // The package waits only 15 s for the restart to begin.
 	h.waitFor("kvctl get greeting", "hello")
 }
 
