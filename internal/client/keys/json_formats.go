@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"strings"
 )
 
@@ -40,7 +41,13 @@ func (p *parser) flatObject() error {
 	if err != nil {
 		return err
 	}
-	return p.document(func() error { return formatError(errors.New(`text follows an object that has no field "key"`)) })
+	return p.document(func() error {
+		// Since Go 1.27, Decoder.More also returns true if the input has failed.
+		if p.input.err != nil && !errors.Is(p.input.err, io.EOF) {
+			return p.input.err
+		}
+		return formatError(errors.New(`text follows an object that has no field "key"`))
+	})
 }
 
 // arrayEntry reads an entry as an export has it, or one from Consul, whose value is in base64. Only

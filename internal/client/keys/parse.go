@@ -99,6 +99,10 @@ func (p *parser) warnOfUnknownFields(fields map[string]json.RawMessage) {
 
 // explain replaces the errors of the decoders with ones that do not mention Go's types.
 func explain(err error) error {
+	// Since Go 1.27, an UnmarshalTypeError wraps this error.
+	if corrupt, ok := errors.AsType[base64.CorruptInputError](err); ok {
+		return fmt.Errorf("a key or value is not valid base64: %w", corrupt)
+	}
 	if wrong, ok := errors.AsType[*json.UnmarshalTypeError](err); ok {
 		if wrong.Field == "" {
 			return formatError(fmt.Errorf("expected a JSON object, but found a JSON %s", wrong.Value))
@@ -107,9 +111,6 @@ func explain(err error) error {
 	}
 	if _, ok := errors.AsType[*json.SyntaxError](err); ok {
 		return formatError(fmt.Errorf("invalid JSON (%w)", err))
-	}
-	if _, ok := errors.AsType[base64.CorruptInputError](err); ok {
-		return fmt.Errorf("a key or value is not valid base64: %w", err)
 	}
 	switch {
 	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF):
@@ -191,6 +192,9 @@ func (s *strictString) UnmarshalJSON(raw []byte) error {
 	if bytes.IndexAny(raw, "-0123456789tf") == 0 {
 		*s = strictString(raw)
 		return nil
+	}
+	if raw[0] == '[' || raw[0] == '{' {
+		return formatError(errors.New("a key or value cannot be a JSON array or object"))
 	}
 	if raw[0] == '"' && bytes.IndexByte(raw, '\\') < 0 {
 		*s = strictString(raw[1 : len(raw)-1])
