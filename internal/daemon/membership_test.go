@@ -333,6 +333,14 @@ func TestHostLeftOutOfARestoreDoesNotReviveOldData(t *testing.T) {
 	own := saveSnapshot(t, old[2])
 	writeKey(t, old[2], "mistake")
 	stopAll(t, old)
+	// If its peers miss the startup check, the member fails later, and leaves its files locked until the
+	// process exits. Each start therefore gets its own copy of the data.
+	oldData := os.DirFS(h.dirs[2])
+	runForgotten := func() *instance {
+		h.dirs[2] = t.TempDir()
+		testkit.Must(t, os.CopyFS(h.dirs[2], oldData))
+		return h.run(t, 2)
+	}
 
 	for _, c := range []struct {
 		file, key string
@@ -340,7 +348,7 @@ func TestHostLeftOutOfARestoreDoesNotReviveOldData(t *testing.T) {
 	}{{own, "kept", maintenance.ErrSuperseded}, {foreignSnapshot(t), "restored", maintenance.ErrHistory}} {
 		h.restore(t, c.file, 0, 0, 1)
 		restored := h.start(t, 0, 1)
-		if err := h.run(t, 2).wait(t); !errors.Is(err, c.want) || !strings.Contains(err.Error(), "bootstrapped empty") || !strings.Contains(err.Error(), "restored at revision") {
+		if err := runForgotten().wait(t); !errors.Is(err, c.want) || !strings.Contains(err.Error(), "bootstrapped empty") || !strings.Contains(err.Error(), "restored at revision") {
 			t.Errorf("the forgotten host ends with %v", err)
 		}
 		if client := restored[0].dial(t); get(t, client, c.key) != "v" || get(t, client, "mistake") != "" {
@@ -351,7 +359,7 @@ func TestHostLeftOutOfARestoreDoesNotReviveOldData(t *testing.T) {
 
 	// If the forgotten host starts first, so that the startup check finds no peers, the transport
 	// keeps the clusters apart.
-	forgotten := h.run(t, 2)
+	forgotten := runForgotten()
 	forgotten.log.wait(t, serving, 0)
 	restored := h.start(t, 0, 1)
 	if err := forgotten.wait(t); !errors.Is(err, maintenance.ErrHistory) {

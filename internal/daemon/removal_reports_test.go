@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -165,13 +166,17 @@ func TestTheOtherSideOfASplitIsNotTakenForCorrupt(t *testing.T) {
 	h := newRecoveredHosts(t)
 	old := h.runOriginalSide(t, "--corrupt-check-time=200ms")
 	writeKey(t, h.start(t, 2)[0], "recovered")
-	logs := func() string { return old[0].log.String() + old[1].log.String() }
-	checks := strings.Count(logs(), "finished peer corruption check")
-	testkit.Eventually(t, "two more checks have ended", func() bool { return strings.Count(logs(), "finished peer corruption check") > checks+2 })
-	if strings.Contains(logs(), "raising the CORRUPT alarm") {
+	// A slow check delays the next one by many times its duration, so the test waits for only one.
+	testkit.Eventually(t, "a check has met the recovered member, and has ended", func() bool {
+		return slices.ContainsFunc(old, func(d *instance) bool {
+			_, after, _ := strings.Cut(d.log.String(), errSeparateCluster.Error())
+			return strings.Contains(after, "finished peer corruption check")
+		})
+	})
+	stopAll(t, old) // The check logs its end before its verdict.
+	if strings.Contains(old[0].log.String()+old[1].log.String(), "raising the CORRUPT alarm") {
 		t.Fatal("the recovered member was taken for corrupt")
 	}
-	testkit.Contains(t, logs(), errSeparateCluster.Error())
 }
 
 func TestASplitStaysReportedAfterTheRecoveredMemberWasRemoved(t *testing.T) {
