@@ -98,7 +98,7 @@ test: build oracle
 	@printf '\n== 1 of 2: comparing the responses of kvd and etcd\n'
 	@cd test && $(BUILT) KVD_COMPAT_OPS=2000 $(TEST) -count=1 -run '^TestEveryAnswerMatchesEtcd$$' ./compat
 	@printf '\n== 2 of 2: running the quick unit tests\n'
-	@$(UNIT) -short $(UNIT_PACKAGES)
+	@$(UNIT) -short $(LONGEST) $(filter-out $(LONGEST),$(UNIT_PACKAGES))
 	@printf '\nThe comparison with etcd and the quick unit tests have passed. Not run:\n'
 	@printf '  make test FULL=1   the slow unit tests and all compatibility tests\n'
 	@printf '  make check         also faults, packages and booted hosts; needs root\n'
