@@ -48,8 +48,10 @@ func matrixRuns() (runs []matrixCell) {
 // timed, which needs an idle machine: kvd must meet the limits in matrix_result_test.go, and is compared
 // with etcd where both cells run. The results go to .cache/robust/fault-matrix.md in this module.
 // KVD_MATRIX_PARALLEL is how many cells run at once.
+//
+// The test is not parallel. This process is the disk and the network of its clusters, and their clients
+// send at a fixed rate, so it would overload the package's other tests and itself.
 func TestFaultMatrix(t *testing.T) {
-	t.Parallel()
 	pattern := os.Getenv("KVD_MATRIX")
 	timed := pattern != ""
 	selected := testkit.Value(regexp.Compile(cmp.Or(pattern, matrixSample)))(t)
@@ -59,7 +61,11 @@ func TestFaultMatrix(t *testing.T) {
 		runs    = map[string][]*cellResult{}
 	)
 	// Cells mostly wait, so they do not take a slot of -parallel each.
-	slots := make(chan struct{}, testkit.Number(t, "KVD_MATRIX_PARALLEL", 6))
+	parallel := 3
+	if timed {
+		parallel = 6
+	}
+	slots := make(chan struct{}, testkit.Number(t, "KVD_MATRIX_PARALLEL", parallel))
 	for _, cell := range matrixRuns() {
 		if !selected.MatchString(cell.String()) {
 			continue
