@@ -1,10 +1,12 @@
 package compat
 
 import (
+	"encoding/json"
 	"fmt"
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -242,38 +244,64 @@ func TestRaisingTheQuotaClearsTheAlarm(t *testing.T) {
 	}
 }
 
+// The test holds the defragmentation lock until every member has finished its compaction, so the sizes do not
+// depend on when a member checks. That the leader goes last does depend on it, so package maintenance tests
+// the order in virtual time.
 func TestAutoDefragmentationRunsOneMemberAtATime(t *testing.T) {
 	t.Parallel()
-	c := oracle.StartCluster(t, []oracle.Binary{oracle.UnderTest(t)}, oracle.ClusterOptions{
-		Args: []string{"--auto-defrag-interval=300ms", "--auto-defrag-free-percent=60", "--auto-defrag-free-bytes=4MiB"},
-	})
+	c := oracle.StartCluster(t, []oracle.Binary{oracle.UnderTest(t)}, oracle.ClusterOptions{Args: []string{
+		"--auto-defrag-interval=100ms", "--auto-defrag-free-percent=60", "--auto-defrag-free-bytes=4MiB",
+		"--election-timeout=10000", "--log-format=json",
+	}})
 	client := c.Client(t, 0)
+	const defragLease = 0x6b76642d74696479 // Members of all versions share this lock.
+	lock := &pb.LeaseGrantRequest{ID: defragLease, TTL: 3600}
+	testkit.Value(pb.NewLeaseClient(c.Dial(0)).LeaseGrant(t.Context(), lock))(t)
 	var last int64
 	for range 100 {
 		r := testkit.Value(client.Put(t.Context(), "fill", strings.Repeat("x", 100<<10)))(t)
 		last = r.Header.Revision
 	}
-	leader := c.Leader()
+	awaitAll := func(series string, holds func(float64) bool) {
+		t.Helper()
+		for _, m := range c.Members {
+			testkit.Eventually(t, series+" of "+m.Name, func() bool { return holds(m.Metric(t, series)) })
+		}
+	}
+	awaitAll("etcd_mvcc_db_total_size_in_use_in_bytes", func(size float64) bool { return size > 10e6 })
 	testkit.Value(client.Compact(t.Context(), last))(t)
-	testkit.Eventually(t, "all members defragment", func() bool {
-		return !slices.ContainsFunc(c.Members, func(m *oracle.Member) bool {
-			return m.Metric(t, `kvd_auto_defragmentations_total{result="done"}`) == 0
+	awaitAll("etcd_mvcc_db_total_size_in_use_in_bytes", func(size float64) bool { return size < 1e6 })
+
+	released := time.Now().Truncate(time.Microsecond) // the precision of the logs
+	testkit.Value(client.Revoke(t.Context(), clientv3.LeaseID(lock.ID)))(t)
+	awaitAll(`kvd_auto_defragmentations_total{result="done"}`, func(n float64) bool { return n == 1 })
+	awaitAll("etcd_mvcc_db_total_size_in_bytes", func(size float64) bool { return size < 4e6 })
+	// The test and each member have acquired the lock, and released it.
+	awaitAll("etcd_debugging_lease_revoked_total", func(n float64) bool { return int(n) >= 1+len(c.Members) })
+
+	began := func(m *oracle.Member) time.Time { return loggedAt(t, m, "starting automatic defragmentation") }
+	for _, m := range slices.SortedFunc(slices.Values(c.Members), func(a, b *oracle.Member) int { return began(a).Compare(began(b)) }) {
+		if began(m).Before(released) {
+			t.Errorf("%s began at %s, although the lock was held until %s", m.Name, began(m), released)
+		}
+		released = loggedAt(t, m, "defragmented")
+	}
+	if leases := testkit.Value(client.Leases(t.Context()))(t).Leases; len(leases) > 0 {
+		t.Errorf("leases remain: %v", leases)
+	}
+	if r := testkit.Value(client.Get(t.Context(), "fill"))(t); r.Count != 1 || r.Header.Revision != last {
+		t.Errorf("got %d keys at revision %d, want 1 at %d", r.Count, r.Header.Revision, last)
+	}
+}
+
+// loggedAt waits for the first line of a member's JSON log whose message has the prefix, and returns its time.
+func loggedAt(t *testing.T, m *oracle.Member, prefix string) time.Time {
+	t.Helper()
+	var entry struct{ TS, Msg string }
+	testkit.Eventually(t, m.Name+" logs "+prefix, func() bool {
+		return slices.ContainsFunc(strings.Split(m.Log(), "\n"), func(line string) bool {
+			return json.Unmarshal([]byte(line), &entry) == nil && strings.HasPrefix(entry.Msg, prefix)
 		})
 	})
-	for _, m := range c.Members {
-		if s := m.Metric(t, "etcd_mvcc_db_total_size_in_bytes"); s > 4e6 {
-			t.Errorf("%s: the file has %v bytes", m.Name, s)
-		}
-		at := m.Metric(t, "kvd_auto_defragmentation_last_timestamp_seconds")
-		if mine := leader.Metric(t, "kvd_auto_defragmentation_last_timestamp_seconds"); mine < at && c.Leader() == leader {
-			t.Errorf("the leader was not last, but %s", m.Name)
-		}
-	}
-	testkit.Eventually(t, "the last turn is given back", func() bool {
-		leases, err := client.Leases(t.Context())
-		return err == nil && len(leases.Leases) == 0
-	})
-	if r, err := client.Get(t.Context(), "fill"); err != nil || r.Count != 1 || r.Header.Revision != last {
-		t.Errorf("revision %d, %d keys, %v", r.Header.Revision, r.Count, err)
-	}
+	return testkit.Value(time.Parse("2006-01-02T15:04:05Z0700", entry.TS))(t)
 }
