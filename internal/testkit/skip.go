@@ -16,6 +16,9 @@ func SkipExpected(t testing.TB, reason string) {
 	t.Skip(ExpectedSkip + reason)
 }
 
+// SlowReason is the reason with which Slow skips a test.
+const SlowReason = "it runs without -short"
+
 // Slow marks a test that takes seconds and starts no goroutines that faster tests do not also
 // exercise. It skips the test under "go test -short".
 //
@@ -24,7 +27,7 @@ func SkipExpected(t testing.TB, reason string) {
 func Slow(t testing.TB) {
 	t.Helper()
 	if testing.Short() {
-		SkipExpected(t, "it runs without -short")
+		SkipExpected(t, SlowReason)
 	}
 }
 

@@ -27,10 +27,19 @@ const (
 
 // Run passes args to "go test". It prints what that command prints, plus a line for each slow test.
 // It ends with a summary of the failures, whose messages are hard to find among the members' logs.
-// If the first argument is -allow-skips, it lists the unexpected skips instead of failing.
+//
+// The first argument may be one of these options:
+//
+//	-allow-skips      list the unexpected skips instead of failing
+//	-list-slow=FILE   write the package and name of each top-level test that testkit.Slow has skipped in whole or in part
 func Run(args []string, out io.Writer) error {
-	allowsSkips := len(args) > 0 && args[0] == "-allow-skips"
-	if allowsSkips {
+	var option string
+	if len(args) > 0 {
+		option = args[0]
+	}
+	allowsSkips := option == "-allow-skips"
+	slowFile, listsSlow := strings.CutPrefix(option, "-list-slow=")
+	if allowsSkips || listsSlow {
 		args = args[1:]
 	}
 	cmd := exec.Command("go", append([]string{"test", "-json"}, args...)...)
@@ -50,7 +59,12 @@ func Run(args []string, out io.Writer) error {
 		r.printCounts()
 		r.skipped = nil
 	}
-	return errors.Join(readErr, cmd.Wait(), r.check())
+	var writeErr error
+	if listsSlow {
+		slices.Sort(r.slow)
+		writeErr = os.WriteFile(slowFile, []byte(strings.Join(slices.Compact(r.slow), "")), 0o644)
+	}
+	return errors.Join(readErr, writeErr, cmd.Wait(), r.check())
 }
 
 // An event is a line of the output of "go test -json".
@@ -71,6 +85,7 @@ type report struct {
 	output  map[testID][]string // of the tests that have not ended
 	passed  int
 	skipped []string // the output of each unexpected skip
+	slow    []string // the lines for -list-slow
 	failed  []string // the beginning of the output of each failed test
 }
 
@@ -136,7 +151,11 @@ func (r *report) testEvent(e event) {
 	case "fail":
 		r.printFailure(id)
 	case "skip":
-		if output := strings.Join(r.output[id], ""); !strings.Contains(output, testkit.ExpectedSkip) {
+		switch output := strings.Join(r.output[id], ""); {
+		case strings.Contains(output, testkit.ExpectedSkip+testkit.SlowReason):
+			topLevel, _, _ := strings.Cut(e.Test, "/")
+			r.slow = append(r.slow, e.Package+" "+topLevel+"\n")
+		case !strings.Contains(output, testkit.ExpectedSkip):
 			r.skipped = append(r.skipped, e.Package+":\n"+output)
 		}
 	default:

@@ -2,6 +2,8 @@ package gotest
 
 import (
 	"fmt"
+	"io"
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -38,6 +40,15 @@ func TestAllowedSkipsAreListedAndFailuresStillFail(t *testing.T) {
 			t.Errorf("%s: got the error %v", pattern, err)
 		}
 		testkit.Contains(t, out.String(), fmt.Sprintf("2 passed, %d failed, 1 skipped", failed), "1  no such program\n")
+	}
+}
+
+// This test is not marked slow, because the full run finds the slow tests in this way.
+func TestOnlyTheTestsThatShortSkipsAreListedAsSlow(t *testing.T) {
+	list := filepath.Join(t.TempDir(), "slow")
+	testkit.Must(t, Run([]string{"-list-slow=" + list, "-vet=off", "-short", "-run", "Pass|Expected|Slow", "./testdata/fixture"}, io.Discard))
+	if got, want := testkit.Read(t, list), "kvd/internal/testkit/gotest/testdata/fixture TestSlowCases\n"; got != want {
+		t.Errorf("the list is %q, want %q", got, want)
 	}
 }
 
