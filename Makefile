@@ -101,6 +101,7 @@ test: build oracle
 	@$(UNIT) -short $(LONGEST) $(filter-out $(LONGEST),$(UNIT_PACKAGES))
 	@printf '\nThe comparison with etcd and the quick unit tests have passed. Not run:\n'
 	@printf '  make test FULL=1   the slow unit tests and all compatibility tests\n'
+	@printf '  .ci/run quick      also the linters, the simulators and an upgrade on booted hosts; needs root\n'
 	@printf '  make check         also faults, packages and booted hosts; needs root\n'
 endif
 
@@ -111,10 +112,21 @@ UNIT_PACKAGES = $(filter-out kvd/cmd/kvd,$(shell $(GO) list ./...))
 
 # The longest package runs all its clusters in one process. Beside the slow tests of six other
 # packages, that process can get too little CPU time even for their heartbeats.
+#
+# After "make race", CI names the list of the tests that it has skipped in SLOW_TESTS, and only those run.
+# So do the tests of package listen, which has other code under the race detector.
+slow_packages = $(filter $(file <$(SLOW_TESTS)),$(1))
+slow_tests = $(if $(call slow_packages,$(1)),$(UNIT) -run "^($$(cut -d' ' -f2 $(SLOW_TESTS) | paste -sd'|'))$$" $(call slow_packages,$(1)))
 .PHONY: unit
 unit: ## run the unit tests with assertions enabled
+ifdef SLOW_TESTS
+	$(call slow_tests,$(LONGEST))
+	$(call slow_tests,$(filter-out $(LONGEST),$(UNIT_PACKAGES)))
+	$(UNIT) ./internal/transport/listen
+else
 	$(UNIT) $(if $(NIGHTLY),-timeout 30m) $(LONGEST)
 	$(UNIT) $(if $(NIGHTLY),-timeout 30m) $(filter-out $(LONGEST),$(UNIT_PACKAGES))
+endif
 
 .PHONY: oracle
 oracle: $(ORACLE) ## build the reference etcd, etcdctl and etcdutl that the tests compare kvd with
@@ -146,21 +158,29 @@ GIT = git -c safe.directory=$(CURDIR)
 require_commit = $(GIT) cat-file -e '$(1)^{commit}' 2>/dev/null || { \
 	echo 'commit $(1) of an earlier release is missing; run "git fetch --unshallow", or use a full clone' >&2; exit 1; }
 
-# The releases from which the tests upgrade.
-RELEASES := test/.cache/bin/kvd-1.7.2 test/.cache/bin/kvd-1.11.3
+# The latest commit that users may have, called the previous release. RELEASE.md says when to advance it.
+PREVIOUS := f654088f
+# The file is named after the commit, because PREVIOUS may be given as a branch.
+PREVIOUS_KVD := test/.cache/bin/kvd-$(or $(shell $(GIT) rev-parse -q --verify --short=12 '$(PREVIOUS)^{commit}' 2>/dev/null),unknown)
+
+# The releases from which the tests upgrade, and whose wrong results the tests of upgrade notes show.
+RELEASES := test/.cache/bin/kvd-1.7.2 test/.cache/bin/kvd-1.11.3 test/.cache/bin/kvd-1.12.0
 
 .PHONY: releases
 releases: $(RELEASES)
 
+# They are built like the current binaries, so that they compare fairly and share the compiled dependencies.
 test/.cache/bin/kvd-1.7.2:  RELEASE_COMMIT := 72778b0a
 test/.cache/bin/kvd-1.11.3: RELEASE_COMMIT := 0b539a3d
-$(RELEASES): test/.cache/bin/kvd-%:
+test/.cache/bin/kvd-1.12.0: RELEASE_COMMIT := 46c3101f
+$(PREVIOUS_KVD):            RELEASE_COMMIT := $(PREVIOUS)
+$(RELEASES) $(PREVIOUS_KVD): test/.cache/bin/kvd-%:
 	@$(call require_commit,$(RELEASE_COMMIT))
 	rm -rf $@.make && mkdir -p $@.make
 	$(GIT) archive $(RELEASE_COMMIT) | tar -x -C $@.make
-	GOTOOLCHAIN=$$($(GO) env GOVERSION) $(GO) build -C $@.make -buildvcs=false \
-		-ldflags '-s -w -X main.version=$* -X main.commit=$(RELEASE_COMMIT)' -o kvd ./cmd/kvd
-	mv $@.make/kvd $@ && rm -rf $@.make
+	CGO_ENABLED=0 GOTOOLCHAIN=$$($(GO) env GOVERSION) $(GO) build -C $@.make -buildvcs=false -tags grpcnotrace -pgo=$(abspath $(PGO)) $(BUILDFLAGS) \
+		-ldflags "-s -w -X main.version=$$(cat $@.make/VERSION) -X main.commit=$(RELEASE_COMMIT)" -o bin/ ./cmd/kvd ./cmd/kvctl
+	mv $@.make/bin/kvctl $(@D)/kvctl-$* && mv $@.make/bin/kvd $@ && rm -rf $@.make
 
 # A kvd with low thresholds, which takes the code paths for large data even on a small
 # database. It is built outside $(BIN) so that it is never installed.
@@ -238,8 +258,17 @@ LONGEST := kvd/internal/daemon
 # -short skips the tests that call testkit.Slow. By default, every process would sleep for a second at its exit.
 .PHONY: race
 race: ## run the unit tests under the race detector, except those marked slow
-	GORACE=atexit_sleep_ms=0 $(GOTEST) -race -p 4 -vet=off -gcflags=kvd/...=-dwarf=false -short \
+	GORACE=atexit_sleep_ms=0 $(GOTEST) -race -tags invariants -p 4 -vet=off -gcflags=kvd/...=-dwarf=false -short -timeout 30m \
 		$(LONGEST) $(filter-out $(LONGEST),$(shell $(GO) list ./...))
+
+# The reports go to files, because many tests kill kvd or expect it to fail.
+.PHONY: race-robust
+race-robust: build oracle etcdctl34 etcd34 etcd35 releases ## run the fault-injection tests against a kvd with the race detector and assertions; needs root
+	$(GO) build -buildvcs=false -race -tags invariants -gcflags=kvd/...=-dwarf=false -o test/.cache/race/kvd ./cmd/kvd
+	reports=$$(mktemp -d) && chmod 1777 $$reports && cd test || exit 1; status=0; \
+	GORACE="log_path=$$reports/race atexit_sleep_ms=0" $(BUILT) KVD_TEST_KVD=$(abspath test/.cache/race/kvd) KVD_MATRIX_PARALLEL=1 \
+		$(TEST) -parallel 4 -count=1 -timeout 1h ./robust || status=1; \
+	rmdir $$reports 2>/dev/null || { cat $$reports/*; status=1; }; exit $$status
 
 .PHONY: stress
 stress: ## run the tests of PKG (for example ./internal/storage/wal) 100 times under the race detector
@@ -254,18 +283,20 @@ restore-time: build ## measure how long deleted keys take to return from a backu
 	cd test && $(BUILT) KVD_RESTORE_MIB=1024 $(GOTEST) -vet=off -count=1 -timeout 30m -v -run '^TestTimeToRestoreKeys$$' ./robust
 
 .PHONY: fault-matrix
-fault-matrix: build oracle ## compare kvd and etcd under disk, network and CPU faults; CELLS=regexp; needs root and an idle machine
-	cd test && $(BUILT) KVD_MATRIX='$(or $(CELLS),.)' $(GOTEST) -vet=off -count=1 -timeout 1h -v -run '^TestFaultMatrix$$' ./robust; \
+fault-matrix: build oracle $(PREVIOUS_KVD) ## compare kvd with etcd and the PREVIOUS kvd under disk, network and CPU faults; CELLS=regexp; needs root and an idle machine
+	cd test && $(BUILT) KVD_TEST_PREVIOUS=$(abspath $(PREVIOUS_KVD)) KVD_MATRIX='$(or $(CELLS),.)' \
+		$(GOTEST) -vet=off -count=1 -timeout 1h -v -run '^TestFaultMatrix$$' ./robust; \
 		status=$$?; cat .cache/robust/fault-matrix.md; exit $$status
 
 GRPCIO := 1.83.1
 GRPCIO_ENV := $(abspath test/.cache/grpcio-$(GRPCIO))
 .PHONY: client-matrix
-client-matrix: build oracle ## compare how gRPC libraries fare while members of kvd and etcd restart; needs root, micromamba, grpc-java and an idle machine
+client-matrix: build oracle $(PREVIOUS_KVD) ## compare how gRPC libraries fare while members of kvd, etcd and the PREVIOUS kvd restart; needs root, micromamba, grpc-java and an idle machine
 	test -x $(GRPCIO_ENV)/bin/python || micromamba create -y -p $(GRPCIO_ENV) -c conda-forge python=3.11 grpcio=$(GRPCIO) mypy=2.3.0 ruff=0.16.9
 	$(GRPCIO_ENV)/bin/ruff check --no-cache test/clients
 	$(GRPCIO_ENV)/bin/mypy --strict --ignore-missing-imports --cache-dir=/dev/null test/clients/testdata
-	cd test && $(BUILT) KVD_TEST_GRPC_PYTHON=$(GRPCIO_ENV)/bin/python $(GOTEST) -vet=off -count=1 -timeout 20m -v -run '^TestNoClientDoesWorse' ./clients
+	cd test && $(BUILT) KVD_TEST_PREVIOUS=$(abspath $(PREVIOUS_KVD)) KVD_TEST_GRPC_PYTHON=$(GRPCIO_ENV)/bin/python \
+		$(GOTEST) -vet=off -count=1 -timeout 20m -v -run '^TestNoClientDoesWorse' ./clients
 
 # SEED alone runs one seed and prints its timeline.
 .PHONY: sim
@@ -298,7 +329,7 @@ fuzz: ## run each fuzz target on FUZZTIME (5000x) inputs, or FUZZFILES (300x) if
 	@COUNT=$(or $(FUZZTIME),5000x) COUNT_FILES=$(or $(FUZZFILES),300x) tools/fuzz
 
 .PHONY: explore
-explore: build oracle etcdctl34 etcd34 etcd35 releases ## run the randomized tests with new seeds for FOR (10m), or until one fails
+explore: build oracle etcdctl34 etcd34 etcd35 releases ## run the randomized tests with new seeds for FOR (10m, or "once" for one round), or until one fails
 	@$(ORACLE_ENV) tools/explore $(or $(FOR),10m)
 
 .PHONY: churn
@@ -413,13 +444,10 @@ else
 	$(MAKE) package ARCHES=$(ARCH) DIST=$(DIST)/system
 endif
 
-# The commit of the previous release. RELEASE.md says when to advance it.
-PREVIOUS := 46c3101f
-
 .PHONY: test-previous
-test-previous: build oracle etcdctl34 etcd34 etcd35 ## run the command tests and the manual's examples of the release at commit PREVIOUS against bin/; needs root
+test-previous: build oracle etcdctl34 etcd34 etcd35 system-packages ## run the tests of commands, procedures and the manual of the release at commit PREVIOUS against this build; needs what test-system needs
 	@$(call require_commit,$(PREVIOUS))
-	GO=$(GO) $(BUILT) $(ORACLE_ENV) test/previous/run commands $(PREVIOUS)
+	GO=$(GO) $(BUILT) $(ORACLE_ENV) KVD_TEST_PACKAGES=$(abspath $(DIST)) test/previous/run commands $(PREVIOUS)
 
 .PHONY: test-previous-system
 test-previous-system: system-packages etcd35-latest etcd36 ## run that release's tests on booted hosts against the current packages; needs root and an idle machine

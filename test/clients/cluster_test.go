@@ -36,6 +36,10 @@ type role struct {
 	delay     time.Duration // from the restart until its first request
 	reads     bool          // it makes serializable reads instead of puts
 	waits     bool          // it sends one put that waits for a connection
+
+	// holdsSession means that it holds a session from before the fault, and sends frequent puts with a long
+	// deadline. Only etcd's Go client has this role, with its default policy.
+	holdsSession bool
 }
 
 // A client is one channel to all members.
@@ -44,6 +48,7 @@ type client struct {
 	driver           driver
 	label            string
 	policy, security string
+	hasLostSession   func() bool // nil unless it holds a session
 
 	// port is used by this client only, so that the kernel can count its connections. The members'
 	// hosts redirect it. A proxy would change what the client sees of a closed or silent port.
@@ -98,6 +103,9 @@ func startCluster(t *testing.T, bin oracle.Binary, libraries []library, roles []
 		if client.connected {
 			testkit.Retry(t, "a put of "+client.label, func(context.Context) error { return client.driver.put(client, testkit.Timeout) })
 		}
+		if client.holdsSession {
+			client.hasLostSession = oracle.HoldSession(t, client.driver.(*goDriver).connect(client), sessionTTL)
+		}
 	}
 	return c
 }
@@ -111,6 +119,9 @@ func (c *cluster) addClients(l library, roles []role) {
 				continue
 			}
 			for _, r := range roles {
+				if r.holdsSession && (l.name != "go" || policy != "round_robin") {
+					continue
+				}
 				c.clients = append(c.clients, &client{
 					role: r, driver: d, policy: policy, security: security, port: firstPort + len(c.clients),
 					label: strings.Join([]string{l.name, policy, security, r.name}, "/"),

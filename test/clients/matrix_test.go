@@ -23,6 +23,14 @@ const (
 	faultDuration  = 50 * time.Second
 	lateStart      = 20 * time.Second
 	requestTimeout = 5 * time.Second
+	sessionTTL     = 10 * time.Second
+
+	// sessionPutInterval is so short that a put reaches a member that accepts requests for only 200 ms.
+	sessionPutInterval = 50 * time.Millisecond
+	// A request is slower than with a control if it takes twice as long plus delayTolerance, or maxExtraDelay
+	// longer. The latter allows for gRPC's backoff after faultDuration.
+	delayTolerance = 2 * time.Second
+	maxExtraDelay  = 30 * time.Second
 
 	// idleTime exceeds the 5 s within which an idle Python client notices a closed connection.
 	// A request before that may fail with either server.
@@ -35,6 +43,7 @@ var (
 		{name: "new"},
 		{name: "late", delay: lateStart},
 		{name: "reader", delay: idleTime / 2, reads: true},
+		{name: "session", connected: true, holdsSession: true},
 	}
 	waitingRoles = []role{
 		{name: "connected", connected: true, delay: idleTime, waits: true},
@@ -51,8 +60,8 @@ type scenario struct {
 	args      []string
 }
 
-// TestNoClientDoesWorseThanAgainstEtcd runs each scenario on etcd and kvd at the same time.
-func TestNoClientDoesWorseThanAgainstEtcd(t *testing.T) {
+// TestNoClientDoesWorseThanAgainstTheControls runs each scenario on kvd, etcd and the previous kvd at the same time.
+func TestNoClientDoesWorseThanAgainstTheControls(t *testing.T) {
 	python := os.Getenv("KVD_TEST_GRPC_PYTHON")
 	if python == "" {
 		testkit.SkipExpected(t, `"make client-matrix" runs it`)
@@ -66,7 +75,7 @@ func TestNoClientDoesWorseThanAgainstEtcd(t *testing.T) {
 	if len(libraries) == 0 {
 		t.Fatal("KVD_TEST_LIBRARIES matches no library")
 	}
-	servers := []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)}
+	servers := []oracle.Binary{oracle.UnderTest(t), oracle.Etcd(t), oracle.Previous(t)}
 	for _, s := range []scenario{
 		{"isolated", (*cluster).restartIsolated, 1, activeRoles, nil},
 		{"behind", (*cluster).restartBehind, 1, activeRoles, shortLog},
@@ -81,8 +90,8 @@ func TestNoClientDoesWorseThanAgainstEtcd(t *testing.T) {
 				})
 			}
 			runs.Wait()
-			if results[0] != nil && results[1] != nil {
-				s.compare(t, results[0], results[1])
+			if !slices.ContainsFunc(results, func(r []result) bool { return r == nil }) {
+				s.compare(t, results[0], results[1], results[2])
 			}
 		})
 	}
@@ -93,31 +102,43 @@ type result struct {
 	label                     string
 	sent, failed, connections int
 	firstError                error
+	slowest                   time.Duration // of all requests, however they ended
+	lostSessions              int
 }
 
-// measure has each client send a request every second, whether or not its earlier ones have ended.
-// That way, a client sends as many to etcd as to kvd.
+// schedule returns how many requests a client sends, at what interval, and with what timeout.
+func (r role) schedule() (requests int, interval, timeout time.Duration) {
+	switch {
+	case r.waits:
+		return 1, 0, 2 * faultDuration
+	case r.holdsSession:
+		return int(faultDuration / sessionPutInterval), sessionPutInterval, faultDuration
+	}
+	return int((faultDuration - r.delay).Seconds()), time.Second, requestTimeout
+}
+
+// measure has each client send its requests on schedule, whether or not its earlier ones have ended.
+// That way, a client sends as many to each server.
 func (s scenario) measure(c *cluster) []result {
 	c.countConnections()
 	s.inject(c)
 	results := make([]result, len(c.clients))
-	var mu sync.Mutex // guards the failures in results
+	var mu sync.Mutex // guards the failures and delays in results
 	var requests sync.WaitGroup
 	for i, client := range c.clients {
 		r := &results[i]
-		*r = result{label: client.label, sent: int((faultDuration - client.delay).Seconds())}
-		timeout := requestTimeout
-		if client.waits {
-			r.sent = 1
-			timeout = 2 * faultDuration
-		}
+		sent, interval, timeout := client.schedule()
+		*r = result{label: client.label, sent: sent}
 		first := client.delay + time.Duration(i)*time.Second/time.Duration(len(c.clients)) // This avoids bursts.
 		for n := range r.sent {
 			requests.Go(func() {
-				time.Sleep(first + time.Duration(n)*time.Second)
-				if err := c.send(client, timeout); err != nil {
-					mu.Lock()
-					defer mu.Unlock()
+				time.Sleep(first + time.Duration(n)*interval)
+				began := time.Now()
+				err := c.send(client, timeout)
+				mu.Lock()
+				defer mu.Unlock()
+				r.slowest = max(r.slowest, time.Since(began))
+				if err != nil {
 					r.failed++
 					r.firstError = cmp.Or(r.firstError, err)
 				}
@@ -131,6 +152,9 @@ func (s scenario) measure(c *cluster) []result {
 	requests.Wait()
 	for i, n := range c.connections() {
 		results[i].connections = n
+		if client := c.clients[i]; client.holdsSession && client.hasLostSession() {
+			results[i].lostSessions = 1
+		}
 	}
 	if s.restarted < members {
 		ctx, cancel := context.WithTimeout(c.t.Context(), 2*time.Second)
@@ -142,27 +166,57 @@ func (s scenario) measure(c *cluster) []result {
 	return results
 }
 
-// compare allows only for what differs between two runs of etcd. If requests fail there, one more
-// may expire just before the client moves on. And because gRPC randomizes its backoff, one more
-// attempt to connect to each restarted member may fall into the measurement.
-func (s scenario) compare(t *testing.T, etcd, kvd []result) {
+// compare fails the test wherever kvd is worse than a control, and logs all results.
+func (s scenario) compare(t *testing.T, kvd, etcd, previous []result) {
 	var table strings.Builder
-	table.WriteString("| Client | Requests | Failed: etcd | kvd | Connections: etcd | kvd |\n| --- | --- | --- | --- | --- | --- |\n")
-	for i, got := range kvd {
-		want := etcd[i]
-		fmt.Fprintf(&table, "| %s | %d | %d | %d | %d | %d |\n",
-			got.label, got.sent, want.failed, got.failed, want.connections, got.connections)
-		if want.failed > 0 && strings.Contains(want.label, "round_robin") {
-			t.Errorf("%s: fails with etcd too, so the machine is too busy for a comparison: %v", want.label, want.firstError)
+	table.WriteString("| Client | Requests | Failed | Connections | Slowest (s) | Lost sessions |\n| --- | --- | --- | --- | --- | --- |\n")
+	for i, k := range kvd {
+		e, p := etcd[i], previous[i]
+		fmt.Fprintf(&table, "| %s | %d | %d / %d / %d | %d / %d / %d | %.1f / %.1f / %.1f | %d / %d / %d |\n",
+			k.label, k.sent, k.failed, e.failed, p.failed, k.connections, e.connections, p.connections,
+			k.slowest.Seconds(), e.slowest.Seconds(), p.slowest.Seconds(), k.lostSessions, e.lostSessions, p.lostSessions)
+		if e.failed > 0 && strings.Contains(e.label, "round_robin") {
+			t.Errorf("%s: fails with etcd too, so the machine is too busy for a comparison: %v", e.label, e.firstError)
 		}
-		if got.failed > want.failed+min(want.failed, 1) {
-			t.Errorf("%s: %d failed requests, but %d with etcd; the first: %v", got.label, got.failed, want.failed, got.firstError)
+		for _, worse := range s.worse(k, e) {
+			t.Errorf("%s is worse than with etcd: %s", k.label, worse)
 		}
-		if got.connections > want.connections+s.restarted {
-			t.Errorf("%s: %d connections, but %d with etcd", got.label, got.connections, want.connections)
+		for _, worse := range s.worse(k, p) {
+			t.Errorf("%s is worse than with the previous kvd: %s", k.label, worse)
 		}
 	}
-	t.Logf("\n%s", &table)
+	t.Logf("Each value is kvd / etcd / the previous kvd.\n%s", &table)
+}
+
+// worse returns in what a client's result is worse than with a control. It allows only for what differs between
+// two runs of one server. If requests fail there, one more may expire just before the client moves on. And because
+// gRPC randomizes its backoff, one more attempt to connect to each restarted member may fall into the measurement.
+func (s scenario) worse(got, control result) (in []string) {
+	if got.failed > control.failed+min(control.failed, 1) {
+		in = append(in, fmt.Sprintf("%d failed requests instead of %d; the first: %v", got.failed, control.failed, got.firstError))
+	}
+	if got.connections > control.connections+s.restarted {
+		in = append(in, fmt.Sprintf("%d connections instead of %d", got.connections, control.connections))
+	}
+	if got.slowest-control.slowest > min(control.slowest+delayTolerance, maxExtraDelay) {
+		in = append(in, fmt.Sprintf("the slowest request took %.1f s instead of %.1f s", got.slowest.Seconds(), control.slowest.Seconds()))
+	}
+	if got.lostSessions > control.lostSessions {
+		in = append(in, "its session has ended")
+	}
+	return in
+}
+
+func TestComparisonFindsEachKindOfHarm(t *testing.T) {
+	s := scenario{restarted: 1}
+	for _, harmed := range []result{{failed: 1}, {connections: 2}, {slowest: 3 * time.Second}, {lostSessions: 1}} {
+		if worse := s.worse(harmed, result{}); len(worse) != 1 {
+			t.Errorf("%+v is worse than no harm in %q, want one measure", harmed, worse)
+		}
+		if worse := s.worse(harmed, harmed); len(worse) != 0 {
+			t.Errorf("%+v is worse than itself in %q", harmed, worse)
+		}
+	}
 }
 
 // TestRestartedMembersFailNoPatientClient is the sample of the matrix. It needs no idle machine,

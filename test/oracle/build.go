@@ -71,13 +71,28 @@ func Etcdutl(t testing.TB) Binary { return etcdCommand(t, "etcdutl", "go.etcd.io
 func Kvd(t testing.TB) Binary { return kvdCommand(t, "kvd") }
 
 // KvdRelease returns an earlier release of kvd, which the Makefile builds from its commit.
-func KvdRelease(t testing.TB, version string) Binary {
+func KvdRelease(t testing.TB, version string) Binary { return released(t, "kvd-"+version) }
+
+// KvctlRelease is like KvdRelease for kvctl.
+func KvctlRelease(t testing.TB, version string) Binary { return released(t, "kvctl-"+version) }
+
+func released(t testing.TB, name string) Binary {
 	t.Helper()
-	path := filepath.Join(testkit.Value(root())(t), ".cache", "bin", "kvd-"+version)
+	path := filepath.Join(testkit.Value(root())(t), ".cache", "bin", name)
 	if _, err := os.Stat(path); err != nil {
-		t.Fatalf(`%v; "make releases" builds it`, err)
+		t.Fatalf(`%v; "make -B releases" builds it`, err)
 	}
-	return Binary{Name: "kvd-" + version, Path: path}
+	return Binary{Name: name, Path: path}
+}
+
+// Previous returns kvd's previous release, which is the second control of the matrices.
+func Previous(t testing.TB) Binary {
+	t.Helper()
+	path := override("previous")
+	if path == "" {
+		t.Fatal(`KVD_TEST_PREVIOUS must name the previous kvd; "make fault-matrix" and "make client-matrix" set it`)
+	}
+	return Binary{Name: "previous", Path: path}
 }
 
 // KvdWithLowThresholds is kvd built with the tag lowthresholds: see package threshold.

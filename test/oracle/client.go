@@ -7,9 +7,11 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/client/v3/concurrency"
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
@@ -90,6 +92,26 @@ func NewClient(t testing.TB, config clientv3.Config) *clientv3.Client {
 	client := testkit.Value(clientv3.New(config))(t)
 	t.Cleanup(func() { _ = client.Close() })
 	return client
+}
+
+// HoldSession opens a session, as a lock or an election does, and keeps it alive until the test ends. The function
+// that it returns reports whether Go's client has given the session up. The client does so after one TTL without a
+// response, even if the lease still exists.
+func HoldSession(t testing.TB, client *clientv3.Client, ttl time.Duration) (isLost func() bool) {
+	t.Helper()
+	var lease *clientv3.LeaseGrantResponse
+	testkit.Retry(t, "a session's lease is granted", func(ctx context.Context) (err error) {
+		lease, err = client.Grant(ctx, int64(ttl.Seconds()))
+		return err
+	})
+	renewals := testkit.Value(client.KeepAlive(t.Context(), lease.ID))(t)
+	// Until its first renewal, the client applies a shorter timeout than the TTL.
+	if testkit.Receive(t, "a session's first renewal", renewals) == nil {
+		t.Fatal("a session has ended before its first renewal")
+	}
+	session := testkit.Value(concurrency.NewSession(client, concurrency.WithLease(lease.ID)))(t)
+	t.Cleanup(session.Orphan)
+	return func() bool { return session.Ctx().Err() != nil }
 }
 
 // Metric returns the value of a series in /metrics, which must exist.

@@ -13,7 +13,7 @@
 // change once.
 //
 // The files matrix_*_test.go are the fault matrix: slow and hung disks, bad networks, a starved CPU, restarts
-// and pairs of faults, under kvd and under etcd. matrix_test.go says how to run it.
+// and pairs of faults, under kvd, etcd and the previous kvd. matrix_test.go says how to run it.
 //
 // The package contains only tests. KVD_CRASH_ROUNDS sets the number of kills in the crash test,
 // KVD_CRASH_SEED repeats its choices, and KVD_TEST_KVD names the binary under test. KVD_ROBUST_ROUNDS repeats

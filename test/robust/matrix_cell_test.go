@@ -83,11 +83,7 @@ type timedPut struct {
 // measureCell runs a cluster through a fault and its recovery. In a timed cell, the fault lasts for
 // faultDuration. Otherwise it lasts at least as long, and until it is reported and the cluster serves.
 func measureCell(t *testing.T, cell matrixCell, timed bool) *cellResult {
-	server := oracle.UnderTest
-	if cell.server == "etcd" {
-		server = oracle.Etcd
-	}
-	c := newMatrixCluster(t, server(t), cell.fault)
+	c := newMatrixCluster(t, cell.binary(t), cell.fault)
 	r := &cellRun{load: c.loadOf(3, 300*time.Millisecond)}
 	for i := range c.Members {
 		r.callers.Go(func() { r.writeSteadily(i) })
@@ -98,6 +94,10 @@ func measureCell(t *testing.T, cell matrixCell, timed bool) *cellResult {
 	lifts := r.takeSteps(c, cell.fault.before)
 	renewed := r.grant(renewedKey, renewedTTL)
 	r.callers.Go(func() { r.renewSteadily(renewed) })
+	var patient *patientClients
+	if timed { // Their results have no limit except the comparison with the controls.
+		patient = startPatientClients(c.cluster, r.unaffectedBy(cell.fault.before))
+	}
 	r.grant(abandonedKey, abandonedTTL)
 	wonBefore, wonByTargetsBefore := r.electionsWon(r.Others()), r.electionsWon(r.affected)
 	if wonBefore == 0 {
@@ -119,6 +119,9 @@ func measureCell(t *testing.T, cell matrixCell, timed bool) *cellResult {
 	}
 	end := r.now()
 	result.clientErrors = client.stop()
+	if timed {
+		result.slowestRequest, result.lostSessions = patient.stop()
+	}
 	result.targetElected = r.electionsWon(r.affected) > wonByTargetsBefore
 	result.watchesDeliver = r.watchesCatchUp(gapLimit)
 	for _, lift := range slices.Backward(lifts) {
@@ -147,18 +150,22 @@ func (r *cellRun) assignRoles(f matrixFault) {
 	slices.SortFunc(followers, func(a, b int) int { return cmp.Compare(ids[a], ids[b]) })
 	r.ranked = append([]int{leader}, followers...)
 
-	for rank, i := range r.ranked {
-		targets := func(s faultStep) bool { return slices.Contains(s.ranks, rank) }
-		if slices.ContainsFunc(slices.Concat(f.before, f.during), targets) {
-			r.affected = append(r.affected, i)
-		} else {
-			r.healthy = append(r.healthy, i)
-		}
-	}
+	r.healthy = r.unaffectedBy(slices.Concat(f.before, f.during))
+	r.affected = r.Others(r.healthy...)
 	if len(r.healthy) == 0 {
 		r.healthy = r.ranked
 	}
 	r.witness = r.healthy[len(r.healthy)-1]
+}
+
+// unaffectedBy returns the members that none of the steps targets, by rank.
+func (r *cellRun) unaffectedBy(steps []faultStep) (members []int) {
+	for rank, i := range r.ranked {
+		if !slices.ContainsFunc(steps, func(s faultStep) bool { return slices.Contains(s.ranks, rank) }) {
+			members = append(members, i)
+		}
+	}
+	return members
 }
 
 // takeSteps returns the functions that lift the faults which are still in effect.

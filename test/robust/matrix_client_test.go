@@ -19,6 +19,9 @@ const (
 	requestTimeout  = 5 * time.Second
 	streamInterval  = 500 * time.Millisecond // between two new watches, and between two new leases
 
+	// patientInterval is so short that a put reaches a member that accepts requests for only 200 ms.
+	patientInterval = 40 * time.Millisecond
+
 	// sampleRequestTimeout allows for a busy machine. Only early requests can exceed it within faultDuration.
 	sampleRequestTimeout = 12 * time.Second
 )
@@ -38,10 +41,10 @@ type balancedClient struct {
 // clientErrors counts what a balancedClient could not hide from its application.
 type clientErrors struct{ failedRequests, canceledWatches, lostLeases int }
 
-// startBalancedClient returns a client that runs until its stop method is called or the test ends.
-func startBalancedClient(c *cluster, timeout time.Duration) *balancedClient {
+// clientOfAllMembers returns a client that knows all endpoints.
+func clientOfAllMembers(c *cluster, dialTimeout time.Duration) *clientv3.Client {
 	members := map[string]*oracle.Member{}
-	config := clientv3.Config{DialTimeout: timeout}
+	config := clientv3.Config{DialTimeout: dialTimeout}
 	for _, m := range c.Members {
 		members[m.Address()] = m
 		config.Endpoints = append(config.Endpoints, m.ClientURL)
@@ -50,8 +53,13 @@ func startBalancedClient(c *cluster, timeout time.Duration) *balancedClient {
 		return members[address].Connect(ctx, address)
 	}
 	config.DialOptions = []grpc.DialOption{grpc.WithContextDialer(connect)}
+	return oracle.NewClient(c.t, config)
+}
+
+// startBalancedClient returns a client that runs until its stop method is called or the test ends.
+func startBalancedClient(c *cluster, timeout time.Duration) *balancedClient {
 	ctx, cancel := context.WithCancel(c.t.Context())
-	b := &balancedClient{client: oracle.NewClient(c.t, config), timeout: timeout, cancel: cancel}
+	b := &balancedClient{client: clientOfAllMembers(c, timeout), timeout: timeout, cancel: cancel}
 	c.t.Cleanup(b.running.Wait)
 	b.repeat(ctx, requestInterval, b.request, &b.failedRequests)
 	b.repeat(ctx, streamInterval, b.watch, &b.canceledWatches)
@@ -123,4 +131,43 @@ func (b *balancedClient) keepLease(ctx context.Context, _ int) (ok bool) {
 		continue
 	}
 	return false
+}
+
+// patientClients see the harm that fails no request. One knows all endpoints, and sends one put after
+// another without a deadline. Each of the others holds a session at one member, from before the fault.
+type patientClients struct {
+	sessions []func() (isLost bool)
+	cancel   context.CancelFunc
+	writing  sync.WaitGroup
+	slowest  time.Duration // belongs to the writer until it has stopped
+}
+
+func startPatientClients(c *cluster, sessionsAt []int) *patientClients {
+	ctx, cancel := context.WithCancel(c.t.Context())
+	p := &patientClients{cancel: cancel}
+	for _, i := range sessionsAt {
+		p.sessions = append(p.sessions, oracle.HoldSession(c.t, c.Members[i].Client(), renewedTTL))
+	}
+	client := clientOfAllMembers(c, requestTimeout)
+	c.t.Cleanup(p.writing.Wait)
+	p.writing.Go(func() {
+		for waited(ctx, patientInterval) {
+			began := time.Now()
+			client.Put(ctx, "patient", "") // The wait counts, however it ends.
+			p.slowest = max(p.slowest, time.Since(began))
+		}
+	})
+	return p
+}
+
+// stop abandons the put in progress, which counts with the time that it has waited.
+func (p *patientClients) stop() (slowestRequest time.Duration, lostSessions int) {
+	p.cancel()
+	p.writing.Wait()
+	for _, isLost := range p.sessions {
+		if isLost() {
+			lostSessions++
+		}
+	}
+	return p.slowest, lostSessions
 }

@@ -8,7 +8,7 @@ import (
 )
 
 // A matrixFault is a row of the matrix: what happens to a cluster, and what is expected of kvd
-// beyond being no worse than etcd.
+// beyond being no worse than the controls.
 type matrixFault struct {
 	name   string // like wal-150ms/leader
 	size   int    // the number of members; 0 means 3
@@ -17,7 +17,7 @@ type matrixFault struct {
 	during []faultStep // taken after it has begun; it ends faultDuration after the last one
 	expect expectation
 	report reportLevel
-	// slow means that the targets are merely slow. If etcd meets the limits on the gap in writes and on
+	// slow means that the targets are merely slow. If a control meets the limits on the gap in writes and on
 	// the targets' puts, kvd must meet them too, even if all members are affected.
 	slow bool
 }
@@ -56,7 +56,7 @@ func (f matrixFault) withSlowElections() matrixFault {
 	return f
 }
 
-// An expectation is a set of limits that kvd must meet, whatever etcd does. See missedLimits for
+// An expectation is a set of limits that kvd must meet, whatever the controls do. See missedLimits for
 // timed cells, and missedGuarantees and waitForService for the sample.
 type expectation int
 
@@ -108,7 +108,7 @@ func singleFaults() []matrixFault {
 		ms     = time.Millisecond
 		slow   = staysAvailable | targetServes
 		broken = staysAvailable
-		lossy  = expectation(0) // Under random loss, kvd only has to be no worse than etcd.
+		lossy  = expectation(0) // Under random loss, kvd only has to be no worse than the controls.
 	)
 	var leader, follower, all []matrixFault
 	for _, f := range []struct {

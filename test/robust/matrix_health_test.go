@@ -35,7 +35,7 @@ type doctorFinding struct{ Severity, Check, Found string }
 // newHealthMonitor must be called while the cluster is healthy.
 func newHealthMonitor(c *cluster, cell matrixCell) *healthMonitor {
 	h := &healthMonitor{cluster: c, level: cell.fault.report}
-	if cell.server == "kvd" {
+	if cell.server != "etcd" {
 		h.kvctl = oracle.Kvctl(c.t).Path
 		testkit.Retry(c.t, "doctor finds no problem before the fault", func(context.Context) (err error) {
 			h.baseline, err = h.doctor(c.t.Context(), 0, recoveryTimeout/4)

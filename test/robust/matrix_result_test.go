@@ -17,10 +17,12 @@ const (
 	// Those in flight during a leader change may time out.
 	affectedLimit = 50
 
-	// A time is worse than etcd's if it exceeds twice etcd's plus a tolerance. Election
+	// A time is worse than a control's if it exceeds twice that plus a tolerance. Election
 	// timeouts are random, and each new leader restarts a lease's TTL.
 	timeTolerance    = 2 * time.Second
 	latencyTolerance = 100 * time.Millisecond
+	// maxExtraDelay also limits the slowest request, because twice the servers' own timeout is as long as the fault.
+	maxExtraDelay = 6 * time.Second
 	// The same rule applies to counts of errors. An election loses the requests in flight, and chance
 	// decides how many watches and leases use an affected member.
 	requestTolerance = 20
@@ -31,6 +33,10 @@ const (
 // forever means that the event did not happen.
 type cellResult struct {
 	clientErrors // of the client that knows all endpoints
+
+	// These are measured by patientClients, in timed cells.
+	slowestRequest time.Duration
+	lostSessions   int
 
 	gap             time.Duration // the longest time without a successful put at one member
 	latency         time.Duration // the median of the successful puts
@@ -58,6 +64,9 @@ func medianResult(runs []*cellResult) *cellResult {
 			canceledWatches: medianOf(runs, func(r *cellResult) int { return r.canceledWatches }),
 			lostLeases:      medianOf(runs, func(r *cellResult) int { return r.lostLeases }),
 		},
+		slowestRequest:  medianOf(runs, func(r *cellResult) time.Duration { return r.slowestRequest }),
+		lostSessions:    medianOf(runs, func(r *cellResult) int { return r.lostSessions }),
+		stalled:         medianOf(runs, func(r *cellResult) time.Duration { return r.stalled }),
 		writesResume:    inMost(func(r *cellResult) bool { return r.writesResume }),
 		targetElected:   inMost(func(r *cellResult) bool { return r.targetElected }),
 		gap:             medianOf(runs, func(r *cellResult) time.Duration { return r.gap }),
@@ -120,29 +129,36 @@ func (r *cellResult) missedGuarantees(f matrixFault) (missed failedChecks) {
 	return missed
 }
 
-// worseThan returns in what a result is worse than etcd's.
-func (r *cellResult) worseThan(etcd *cellResult, f matrixFault) (worse failedChecks) {
+// worseThan returns in what a result is worse than a control's.
+func (r *cellResult) worseThan(control *cellResult, f matrixFault) (worse failedChecks) {
 	compare := func(what string, ours, theirs, tolerance time.Duration) {
-		worse.check((ours-tolerance)/2 <= theirs, "%s: %s, etcd %s", what, inSeconds(ours), inSeconds(theirs))
+		worse.check((ours-tolerance)/2 <= theirs, "%s: %s instead of %s", what, inSeconds(ours), inSeconds(theirs))
 	}
-	compare("gap in writes", r.gap, etcd.gap, timeTolerance)
+	compare("gap in writes", r.gap, control.gap, timeTolerance)
+	// That tolerance would hide the loss of a fast failover. Under packet faults, TCP's backoff causes such gaps too.
+	if control.gap < election/2 && len(f.packetFaults()) == 0 {
+		worse.check(r.gap-r.stalled < election, "writes waited for an election timeout: %s instead of %s", inSeconds(r.gap), inSeconds(control.gap))
+	}
 	if r.latency != forever { // Otherwise the gap says it all.
-		compare("put latency", r.latency, etcd.latency, latencyTolerance)
+		compare("put latency", r.latency, control.latency, latencyTolerance)
 	}
-	compare("abandoned lease still there after", min(r.expiry, faultDuration), etcd.expiry, timeTolerance)
+	worse.check(r.slowestRequest-control.slowestRequest <= min(control.slowestRequest+timeTolerance, maxExtraDelay),
+		"slowest request: %s instead of %s", inSeconds(r.slowestRequest), inSeconds(control.slowestRequest))
+	compare("abandoned lease still there after", min(r.expiry, faultDuration), control.expiry, timeTolerance)
 	count := func(what string, ours, theirs, tolerance int) {
-		worse.check(ours <= 2*theirs+tolerance, "%s: %d, etcd %d", what, ours, theirs)
+		worse.check(ours <= 2*theirs+tolerance, "%s: %d instead of %d", what, ours, theirs)
 	}
-	count("failed requests", r.failedRequests, etcd.failedRequests, requestTolerance)
-	count("canceled watches", r.canceledWatches, etcd.canceledWatches, streamTolerance)
-	count("lost leases", r.lostLeases, etcd.lostLeases, streamTolerance)
-	worse.check(r.leaseSurvives || !etcd.leaseSurvives, "only etcd kept the renewed lease")
-	if etcd.latency != forever { // Without steady progress, chance decides what there is to deliver.
-		worse.check(r.watchesDeliver || !etcd.watchesDeliver, "only etcd's watches kept up")
+	count("failed requests", r.failedRequests, control.failedRequests, requestTolerance)
+	count("canceled watches", r.canceledWatches, control.canceledWatches, streamTolerance)
+	count("lost leases", r.lostLeases, control.lostLeases, streamTolerance)
+	worse.check(r.lostSessions <= control.lostSessions, "lost sessions: %d instead of %d", r.lostSessions, control.lostSessions)
+	worse.check(r.leaseSurvives || !control.leaseSurvives, "the renewed lease expired")
+	if control.latency != forever { // Without steady progress, chance decides what there is to deliver.
+		worse.check(r.watchesDeliver || !control.watchesDeliver, "the watches fell behind")
 	}
 	if f.slow {
-		worse.check(r.gap <= gapLimit || etcd.gap > gapLimit, "only etcd's writes resumed within %s", gapLimit)
-		worse.check(r.affectedPercent >= affectedLimit || etcd.affectedPercent < affectedLimit, "only etcd's slow members accepted writes")
+		worse.check(r.gap <= gapLimit || control.gap > gapLimit, "writes did not resume within %s", gapLimit)
+		worse.check(r.affectedPercent >= affectedLimit || control.affectedPercent < affectedLimit, "most puts at the slow members failed")
 	}
 	return worse
 }
@@ -151,6 +167,7 @@ func resultHeadings() []string {
 	return []string{
 		"write gap (s)", "median put (ms)", "puts at target (%)", "renewed lease", "abandoned lease (s)",
 		"watches", "history", "leader changes", "reported (s)", "failed requests", "canceled watches", "lost leases",
+		"slowest request (s)", "lost sessions",
 	}
 }
 
@@ -176,6 +193,7 @@ func (r *cellResult) columns() []string {
 		okOr(r.leaseSurvives, "lost"), number(r.expiry, time.Second, 0), okOr(r.watchesDeliver, "late"),
 		okOr(len(r.violations) == 0, "wrong"), fmt.Sprint(r.leaderChanges), number(r.reported, time.Second, 0),
 		fmt.Sprint(r.failedRequests), fmt.Sprint(r.canceledWatches), fmt.Sprint(r.lostLeases),
+		number(r.slowestRequest, time.Second, 1), fmt.Sprint(r.lostSessions),
 	}
 }
 
@@ -198,20 +216,22 @@ func inSeconds(d time.Duration) string {
 func matrixTable(results map[string]*cellResult) string {
 	var text strings.Builder
 	row := func(columns ...string) { fmt.Fprintf(&text, "| %s |\n", strings.Join(columns, " | ")) }
-	text.WriteString("Each value is kvd / etcd. A dash means that it did not happen during the fault.\n\n")
+	text.WriteString("Each value is kvd / etcd / the previous kvd. A dash means that it did not happen during the fault.\n\n")
 	headings := append([]string{"fault"}, resultHeadings()...)
 	row(headings...)
 	row(strings.Fields(strings.Repeat("--- ", len(headings)))...)
-	for _, cell := range matrixCells() {
-		kvd, etcd := results[cell.String()], results[cell.onEtcd().String()]
-		if cell.server != "kvd" || kvd == nil && etcd == nil {
+	for _, f := range matrixFaults() {
+		cells := f.cells()
+		if !slices.ContainsFunc(cells, func(c matrixCell) bool { return results[c.String()] != nil }) {
 			continue
 		}
-		columns := kvd.columns()
-		for i, theirs := range etcd.columns() {
-			columns[i] += " / " + theirs
+		columns := results[cells[0].String()].columns()
+		for _, control := range cells[1:] {
+			for i, theirs := range results[control.String()].columns() {
+				columns[i] += " / " + theirs
+			}
 		}
-		row(append([]string{cell.fault.name}, columns...)...)
+		row(append([]string{f.name}, columns...)...)
 	}
 	return text.String()
 }
@@ -244,6 +264,8 @@ func TestMatrixChecksFindBadResults(t *testing.T) {
 		"many failed requests":   {func(r *cellResult) { r.failedRequests = 21 }, 0, false, true},
 		"many canceled watches":  {func(r *cellResult) { r.canceledWatches = 9 }, 0, false, true},
 		"many lost leases":       {func(r *cellResult) { r.lostLeases = 9 }, 0, false, true},
+		"a delayed request":      {func(r *cellResult) { r.slowestRequest = 3 * time.Second }, 0, false, true},
+		"a lost session":         {func(r *cellResult) { r.lostSessions = 1 }, 0, false, true},
 		"errors within a margin": {func(r *cellResult) { r.clientErrors = clientErrors{20, 8, 8} }, 0, false, false},
 	} {
 		r := good
@@ -251,7 +273,18 @@ func TestMatrixChecksFindBadResults(t *testing.T) {
 		f := matrixFault{expect: test.expect, report: reportWarning, slow: test.expect.has(targetServes)}
 		missed, worse := r.missedLimits(f), r.worseThan(&good, f)
 		if len(missed) > 0 != test.missed || len(worse) > 0 != test.worse {
-			t.Errorf("%s: missed limits %q, worse than etcd %q", name, missed, worse)
+			t.Errorf("%s: missed limits %q, worse than the control %q", name, missed, worse)
+		}
+	}
+}
+
+func TestMatrixFindsWhatTwiceTheControlWouldHide(t *testing.T) {
+	for name, test := range map[string]struct{ control, ours cellResult }{
+		"no fast failover":     {cellResult{gap: 2 * putInterval}, cellResult{gap: election + putInterval}},
+		"a request that hangs": {cellResult{slowestRequest: 7 * time.Second}, cellResult{slowestRequest: faultDuration}},
+	} {
+		if worse := test.ours.worseThan(&test.control, matrixFault{}); len(worse) != 1 {
+			t.Errorf("%s: worse than the control in %q, want one measure", name, worse)
 		}
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"kvd/internal/testkit"
+	"kvd/test/oracle"
 )
 
 // matrixSample selects the cells that run by default.
@@ -17,17 +18,30 @@ const matrixSample = `^kvd/((wal-150ms|wal-hung|mtu)/leader|restart/isolated|pai
 
 // A matrixCell is a server under a fault. Its name is like kvd/wal-150ms/leader.
 type matrixCell struct {
-	server string // kvd or etcd
+	server string // kvd, or one of matrixControls
 	fault  matrixFault
 }
 
 func (c matrixCell) String() string { return c.server + "/" + c.fault.name }
 
-func (c matrixCell) onEtcd() matrixCell { return matrixCell{"etcd", c.fault} }
+// matrixControls are the servers with which kvd is compared: etcd, and kvd's previous release.
+var matrixControls = []string{"etcd", "previous"}
 
-func matrixCells() (cells []matrixCell) {
-	for _, f := range matrixFaults() {
-		cells = append(cells, matrixCell{"kvd", f}, matrixCell{"etcd", f})
+func (c matrixCell) binary(t *testing.T) oracle.Binary {
+	switch c.server {
+	case "etcd":
+		return oracle.Etcd(t)
+	case "previous":
+		return oracle.Previous(t)
+	}
+	return oracle.UnderTest(t)
+}
+
+// cells returns the cell of kvd, followed by those of the controls.
+func (f matrixFault) cells() []matrixCell {
+	cells := []matrixCell{{"kvd", f}}
+	for _, control := range matrixControls {
+		cells = append(cells, matrixCell{control, f})
 	}
 	return cells
 }
@@ -35,8 +49,8 @@ func matrixCells() (cells []matrixCell) {
 // matrixRuns returns a cell for each run. Runs that are compared are side by side, so that they meet
 // the same machine load.
 func matrixRuns() (runs []matrixCell) {
-	for pair := range slices.Chunk(matrixCells(), 2) {
-		runs = append(runs, slices.Repeat(pair, pair[0].fault.runs())...)
+	for _, f := range matrixFaults() {
+		runs = append(runs, slices.Repeat(f.cells(), f.runs())...)
 	}
 	return runs
 }
@@ -46,7 +60,7 @@ func matrixRuns() (runs []matrixCell) {
 //
 // KVD_MATRIX is a regular expression that selects cells by name, such as "." for all. These cells are
 // timed, which needs an idle machine: kvd must meet the limits in matrix_result_test.go, and is compared
-// with etcd where both cells run. The results go to .cache/robust/fault-matrix.md in this module.
+// with each control whose cell runs. The results go to .cache/robust/fault-matrix.md in this module.
 // KVD_MATRIX_PARALLEL is how many cells run at once.
 //
 // The test is not parallel. This process is the disk and the network of its clusters, and their clients
@@ -86,14 +100,18 @@ func TestFaultMatrix(t *testing.T) {
 	for name, all := range runs {
 		results[name] = medianResult(all)
 	}
-	if !slices.ContainsFunc(matrixCells(), func(c matrixCell) bool { return selected.MatchString(c.String()) }) {
+	if !slices.ContainsFunc(matrixRuns(), func(c matrixCell) bool { return selected.MatchString(c.String()) }) {
 		t.Fatalf("no cell matches %s", selected)
 	}
-	for _, cell := range matrixCells() {
-		kvd, etcd := results[cell.String()], results[cell.onEtcd().String()]
-		if cell.server == "kvd" && kvd != nil && etcd != nil {
-			for _, worse := range kvd.worseThan(etcd, cell.fault) {
-				t.Errorf("%s is worse than etcd: %s", cell, worse)
+	for _, f := range matrixFaults() {
+		cells := f.cells()
+		for _, control := range cells[1:] {
+			ours, theirs := results[cells[0].String()], results[control.String()]
+			if ours == nil || theirs == nil {
+				continue
+			}
+			for _, worse := range ours.worseThan(theirs, f) {
+				t.Errorf("%s is worse than %s: %s", cells[0], control.server, worse)
 			}
 		}
 	}
@@ -112,7 +130,7 @@ func runCell(t *testing.T, cell matrixCell, timed bool) (result *cellResult) {
 	t.Run(cell.String(), func(t *testing.T) {
 		result = measureCell(t, cell, timed)
 		t.Logf("%s: %s", cell, result)
-		if cell.server == "etcd" {
+		if cell.server != "kvd" {
 			for _, violation := range result.violations {
 				t.Log(violation)
 			}

@@ -20,10 +20,11 @@ const currentBinary = "@BINARY@"
 func main() { panic(syscall.Exec(currentBinary, os.Args, os.Environ())) }
 
 func (p *program) execute(args []string) int {
-	if p.member.Dir != "" {
-		panic("this test moves the local socket, but the binary would use the socket of the host's member")
-	}
 	cmd := exec.Command(currentBinary, args...)
+	if p.member.Dir != "" { // The binary looks for the local socket in /run/kvd, so it gets a /run of its own.
+		const script = `mount -n -t tmpfs none /run && ln -s "$0" /run/kvd && exec "$@"`
+		cmd = exec.Command("unshare", append([]string{"--mount", "sh", "-c", script, p.member.Dir, currentBinary}, args...)...)
+	}
 	cmd.Env = slices.Concat([]string{"PATH=" + os.Getenv("PATH")}, quickStart(), p.environ)
 	cmd.Stdin, cmd.Stdout, cmd.Stderr = p.in, p.out, p.errs
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // Do not prompt at the developer's terminal.
