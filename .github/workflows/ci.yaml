@@ -25,7 +25,7 @@ jobs:
         with:
           go-version-file: go.mod
           cache-dependency-path: "**/go.sum"
-      - run: .ci/run --keep-going generate lint lint-js lint-shell lint-workflows
+      - run: .ci/run --keep-going generate lint lint-scripts
 
   test:
     name: ${{ matrix.stages }}
@@ -35,11 +35,10 @@ jobs:
       fail-fast: false
       matrix:
         stages:
-          - test proxy previous
-          - race
+          - race test proxy
           - sim
           - e2e
-          - system-images package package-scripts image system takeover
+          - system-images package package-scripts image previous system takeover
           - neighbours
     # The tests use Debian 12's packages. They also create network namespaces,
     # mounts, cgroups and nested containers, which requires a privileged container.

@@ -33,8 +33,7 @@ jobs:
     # See ci.yaml for why the container is privileged.
     container:
       image: golang:1.26-bookworm
-      # The booted hosts of 1.12.0's tests cannot start if /tmp is on an overlay.
-      options: --privileged --init --volume /tmp
+      options: --privileged --init
     env:
       GOCACHE: /var/cache/go-build
       GOTOOLCHAIN: auto

@@ -73,9 +73,8 @@ func checkChangelog(version, changelog string) error {
 	return nil
 }
 
-// checkHistory compares the work tree at root with the commits that have changed VERSION. A commit
-// that sets a version without -dev counts as its release.
-func checkHistory(t *testing.T, root string) error {
+// gitIn returns a function that runs git in the clone at root, or errNoHistory.
+func gitIn(t *testing.T, root string) (func(args ...string) string, error) {
 	root = testkit.Value(filepath.Abs(root))(t)
 	git := func(args ...string) string {
 		return strings.TrimSpace(testkit.Output(t, "git", append([]string{"-C", root, "-c", "safe.directory=" + root}, args...)...))
@@ -83,7 +82,17 @@ func checkHistory(t *testing.T, root string) error {
 	_, noGit := exec.LookPath("git")
 	_, noClone := os.Stat(filepath.Join(root, ".git"))
 	if noGit != nil || noClone != nil || git("rev-parse", "--is-shallow-repository") == "true" {
-		return errNoHistory
+		return nil, errNoHistory
+	}
+	return git, nil
+}
+
+// checkHistory compares the work tree at root with the commits that have changed VERSION. A commit
+// that sets a version without -dev counts as its release.
+func checkHistory(t *testing.T, root string) error {
+	git, err := gitIn(t, root)
+	if err != nil {
+		return err
 	}
 	version := readVersion(t, root)
 	for i, commit := range strings.Fields(git("rev-list", "--topo-order", "HEAD", "--", "VERSION")) {
@@ -121,8 +130,11 @@ func TestChangelogCheckRejectsAnotherVersionOrState(t *testing.T) {
 	}
 }
 
-func TestHistoryCheckFollowsTheReleaseProcedure(t *testing.T) {
-	testkit.Slow(t)
+// defineCommit gives a shell script the command "commit".
+const defineCommit = "commit() { git add -A; git -c user.name=test -c user.email=test@example.com commit -qm change; }; "
+
+// enterScratchDirectory changes into an empty directory, in which git ignores the developer's settings.
+func enterScratchDirectory(t *testing.T) {
 	testkit.Need(t, "git", "git")
 	for _, name := range strings.Fields(testkit.Output(t, "git", "rev-parse", "--local-env-vars")) {
 		t.Setenv(name, "") // In a git hook, these variables select the developer's repository.
@@ -130,7 +142,11 @@ func TestHistoryCheckFollowsTheReleaseProcedure(t *testing.T) {
 	}
 	t.Setenv("GIT_CONFIG_GLOBAL", os.DevNull)
 	t.Chdir(t.TempDir())
-	const commit = "commit() { git add -A; git -c user.name=test -c user.email=test@example.com commit -qm change; }; "
+}
+
+func TestHistoryCheckFollowsTheReleaseProcedure(t *testing.T) {
+	testkit.Slow(t)
+	enterScratchDirectory(t)
 	for _, step := range []struct{ script, err string }{
 		{"mkdir cmd; touch cmd/a.go; echo 1.0.0-dev >VERSION", "full clone"},
 		{"git init; commit; echo >>cmd/a.go", "<nil>"},
@@ -145,7 +161,7 @@ func TestHistoryCheckFollowsTheReleaseProcedure(t *testing.T) {
 		{"commit", "already released"},
 		{"git rev-parse HEAD >.git/shallow", "full clone"},
 	} {
-		testkit.Output(t, "sh", "-ec", commit+step.script)
+		testkit.Output(t, "sh", "-ec", defineCommit+step.script)
 		if err := checkHistory(t, "."); !strings.Contains(fmt.Sprint(err), step.err) {
 			t.Errorf("after %q: got the error %v, want %q", step.script, err, step.err)
 		}
