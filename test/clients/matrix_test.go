@@ -181,6 +181,10 @@ func (s scenario) compare(t *testing.T, kvd, etcd, previous []result) {
 		for _, worse := range s.worse(k, e) {
 			t.Errorf("%s is worse than with etcd: %s", k.label, worse)
 		}
+		if p.failed > k.failed { // Saving time or connections by failing requests was no advantage.
+			p.slowest = k.slowest
+			p.connections = k.connections
+		}
 		for _, worse := range s.worse(k, p) {
 			t.Errorf("%s is worse than with the previous kvd: %s", k.label, worse)
 		}
