@@ -9,7 +9,6 @@ import (
 	"math/rand/v2"
 	"net"
 	"net/http"
-	"runtime"
 	"strings"
 	"sync"
 	"testing"
@@ -74,9 +73,7 @@ func headers(path string) []byte {
 
 // memory returns the bytes in use after a garbage collection.
 func memory() int64 {
-	runtime.GC()
-	var s runtime.MemStats
-	runtime.ReadMemStats(&s)
+	s := testkit.LiveMemory()
 	return int64(s.HeapAlloc + s.StackInuse)
 }
 

@@ -104,12 +104,7 @@ func TestCacheStaysWithinItsLimit(t *testing.T) {
 func TestRequestsSeenOnceAreNotRetained(t *testing.T) {
 	p := New(Options{CacheBytes: 64 << 20}, Dependencies{Metrics: NewMetrics(prometheus.NewRegistry())})
 	resp := framed(t, &pb.RangeResponse{Header: &pb.ResponseHeader{Revision: 2}}).Data.Materialize()
-	inUse := func() int64 {
-		var m runtime.MemStats
-		runtime.GC()
-		runtime.ReadMemStats(&m)
-		return int64(m.HeapAlloc)
-	}
+	inUse := func() int64 { return int64(testkit.LiveMemory().HeapAlloc) }
 	before := inUse()
 	for i := range 64 {
 		p.forwarder.cache.put(&pb.RangeRequest{}, strings.Repeat(" ", 1<<20)+fmt.Sprint(i), resp)

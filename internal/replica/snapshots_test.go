@@ -530,12 +530,7 @@ func TestSendingBytesLimitTheEntriesForASnapshotOfAnySize(t *testing.T) {
 func TestSendingBytesLimitTheMemoryOfSmallEntries(t *testing.T) {
 	const limit = 8 << 20
 	s := &snapshots{maxBytes: func() int64 { return limit }, out: map[uint64]*outgoingSnapshot{2: {keepUntil: time.Now()}}}
-	heap := func() int64 {
-		var stats runtime.MemStats
-		runtime.GC()
-		runtime.ReadMemStats(&stats)
-		return int64(stats.HeapAlloc)
-	}
+	heap := func() int64 { return int64(testkit.LiveMemory().HeapAlloc) }
 	var kept []*raftpb.Entry
 	before := heap()
 	for index := uint64(1); len(s.out) > 0; index++ {

@@ -5,6 +5,7 @@ package testkit
 
 import (
 	"os"
+	"runtime"
 	"strings"
 	"testing"
 )
@@ -42,4 +43,13 @@ func Contains(t testing.TB, text string, parts ...string) {
 func Read(t testing.TB, path string) string {
 	t.Helper()
 	return string(Value(os.ReadFile(path))(t))
+}
+
+// LiveMemory returns the memory statistics after all garbage has been collected. That takes two cycles, because the
+// contents of a sync.Pool survive one. Package testing fills such a pool when it matches the pattern of -run.
+func LiveMemory() (stats runtime.MemStats) {
+	runtime.GC()
+	runtime.GC()
+	runtime.ReadMemStats(&stats)
+	return stats
 }

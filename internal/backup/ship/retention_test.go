@@ -11,7 +11,6 @@ import (
 	"math/rand/v2"
 	"os"
 	"path"
-	"runtime"
 	"slices"
 	"strings"
 	"testing"
@@ -501,12 +500,7 @@ func TestLongListingIsNotHeldInMemory(t *testing.T) {
 	}
 	at := newNameTarget(g)
 	g = backup.Generation{Name: g.Name}
-	heap := func() int64 {
-		var m runtime.MemStats
-		runtime.GC()
-		runtime.ReadMemStats(&m)
-		return int64(m.HeapAlloc)
-	}
+	heap := func() int64 { return int64(testkit.LiveMemory().HeapAlloc) }
 	before := heap()
 	at.walked = func() {
 		if grown := heap() - before; grown > 12<<20 {

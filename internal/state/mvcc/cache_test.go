@@ -67,12 +67,7 @@ func TestHistoryTakesLittleMemory(t *testing.T) {
 	testkit.Slow(t)
 	k := newKeyspace(Options{}, nil)
 	k.hashIndex = newHashIndex(maphash.MakeSeed(), 0)
-	live := func() int64 {
-		runtime.GC()
-		var m runtime.MemStats
-		runtime.ReadMemStats(&m)
-		return int64(m.HeapAlloc)
-	}
+	live := func() int64 { return int64(testkit.LiveMemory().HeapAlloc) }
 	put := func(times int) {
 		for i := range times {
 			w := k.Begin()

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"reflect"
-	"runtime"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -221,12 +220,7 @@ func TestPackedKeysBehaveLikeEntries(t *testing.T) {
 	}
 }
 
-func heapBytes() int {
-	runtime.GC()
-	var s runtime.MemStats
-	runtime.ReadMemStats(&s)
-	return int(s.HeapAlloc)
-}
+func heapBytes() int { return int(testkit.LiveMemory().HeapAlloc) }
 
 func podKey(n int) []byte { return fmt.Appendf(nil, "/registry/pods/default/pod-%08d", n) }
 

@@ -3,7 +3,6 @@ package watch
 import (
 	"fmt"
 	"math/rand/v2"
-	"runtime"
 	"slices"
 	"testing"
 
@@ -66,25 +65,20 @@ func TestGroupIndexFindsRangesWithKey(t *testing.T) {
 
 func TestSingleKeyWatcherUsesLittleMemory(t *testing.T) {
 	const watchers, mostBytes, mostObjects = 50_000, 400, 4 // the watcher, its group, and a key for each of the two
-	heap := func() (m runtime.MemStats) {
-		runtime.GC()
-		runtime.ReadMemStats(&m)
-		return m
-	}
 	k := newKeyspace(t, Options{})
 	s := k.hub.NewSink()
-	before := heap()
+	before := testkit.LiveMemory()
 	for i := range watchers {
 		k.watch(s, Spec{Span: mvcc.Span{Key: fmt.Appendf(nil, "/registry/pods/%015d", i)}})
 		s.Take()
 	}
-	after := heap()
+	after := testkit.LiveMemory()
 	bytes, objects := (after.HeapAlloc-before.HeapAlloc)/watchers, (after.HeapObjects-before.HeapObjects)/watchers
 	if t.Logf("%d bytes in %d objects", bytes, objects); bytes > mostBytes || objects > mostObjects {
 		t.Errorf("that is more than %d in %d", mostBytes, mostObjects)
 	}
 	s.Close()
-	if left := int64(heap().HeapAlloc - before.HeapAlloc); k.hub.Watchers() > 0 || left > 20*watchers {
+	if left := int64(testkit.LiveMemory().HeapAlloc - before.HeapAlloc); k.hub.Watchers() > 0 || left > 20*watchers {
 		t.Errorf("%d watchers and %d bytes are left", k.hub.Watchers(), left)
 	}
 }
