@@ -77,7 +77,7 @@ type logGuard struct {
 		asked bool // a ReadIndex request was sent since the last tick
 	}
 	lost   entryID // a commit index that this member has lost, and the term of the leader that sent it
-	silent int     // ticks since the last message from a leader
+	silent int     // ticks since the last heartbeat, append or snapshot from a leader
 }
 
 func newLogGuard(o CoreOptions, log raft.Storage, commit uint64, logger *slog.Logger) (*logGuard, error) {
@@ -177,7 +177,9 @@ func (g *logGuard) checkLeader(m *raftpb.Message, term, commit uint64, soleVoter
 	if m.GetTerm() < term {
 		return guardDecision{step: m}
 	}
-	g.silent = 0
+	if m.GetType() != raftpb.MsgReadIndexResp { // As in raft. A leader whose WAL is hung still sends these.
+		g.silent = 0
+	}
 	g.followedTerm = m.GetTerm()
 	switch m.GetType() {
 	case raftpb.MsgHeartbeat:

@@ -66,7 +66,7 @@ func newHealth(s *raftState, e *environment) *health {
 		raftState: s, options: o, connected: e.deps.Connected, logger: e.logger,
 		wal:      diskMonitor{interval: o.Heartbeat, hungAfter: walHungAfter * o.Election},
 		database: diskMonitor{interval: o.Heartbeat, hungAfter: databaseHungAfter * o.Election},
-		peers:    peerHealth{raftState: s, validFor: o.Election, isConnected: e.deps.Linked, received: map[uint64]receivedReport{}},
+		peers:    peerHealth{raftState: s, election: o.Election, isConnected: e.deps.Linked, received: map[uint64]receivedReport{}},
 		commits:  commitWatch{core: s.core, options: o},
 	}
 	h.resignation = resignation{
@@ -97,8 +97,10 @@ func (h *health) silence(messages []*raftpb.Message) []*raftpb.Message {
 	if h.wal.condition.Hung == 0 {
 		return messages
 	}
+	isSilent := h.peers.isSilent()
 	return slices.DeleteFunc(messages, func(m *raftpb.Message) bool {
-		return m.GetType() == raftpb.MsgHeartbeat || m.GetType() == raftpb.MsgHeartbeatResp || m.GetType() == raftpb.MsgApp
+		isHeartbeat := m.GetType() == raftpb.MsgHeartbeat || m.GetType() == raftpb.MsgHeartbeatResp
+		return isHeartbeat && isSilent || m.GetType() == raftpb.MsgApp
 	})
 }
 
@@ -133,8 +135,8 @@ func (h *health) tick(p applierProgress) {
 		h.published.Store(new(c))
 	}
 	h.core.Abstain(h.abstains(&c))
-	if c.WAL.Hung > 0 {
-		return // Raft's clock stops too. Otherwise a stall of shared storage would make all members give up their leader.
+	if sendsHeartbeats := h.core.Leading() && !h.peers.isSilent(); c.WAL.Hung > 0 && !sendsHeartbeats {
+		return // Raft's clock stops. Otherwise a stall of shared storage could make all members give up their leader.
 	}
 	h.core.Tick()
 	h.advanceFirstElection()
@@ -168,7 +170,7 @@ func (h *health) assess(p applierProgress) Condition {
 	}
 
 	h.peers.observeLinks()
-	h.peers.own = newHealthReport(h.wal.high)
+	h.peers.own = newHealthReport(h.wal.high) | h.walState()
 	if h.installing() || max(applying, h.database.writing) >= stalledAfter*h.options.Election {
 		h.peers.own |= reportStalled
 	}
@@ -176,6 +178,16 @@ func (h *health) assess(p applierProgress) Condition {
 		h.peers.own |= reportResigned
 	}
 	return c
+}
+
+func (h *health) walState() healthReport {
+	switch {
+	case h.wal.condition.Hung > 0:
+		return walHung
+	case h.wal.writing >= h.options.Election:
+		return walBlocked
+	}
+	return walWorking
 }
 
 // notReceiving reports whether the published condition has NotReceiving set. Once set, NotReceiving
@@ -189,9 +201,10 @@ func (h *health) resignIfImpaired(c *Condition) {
 	var reason ResignReason
 	var to uint64
 	switch {
-	case c.WAL.Hung > 0:
+	case h.peers.isSilent():
 		h.resignation.recordSilence(h.now)
 		return
+	case c.WAL.Hung > 0: // No other voter could be elected.
 	case c.Database.Hung > 0:
 		reason = ResignHungDisk
 		to = h.resignation.successor(0)

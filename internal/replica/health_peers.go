@@ -15,8 +15,8 @@ import (
 // etcd and older versions of kvd ignore the field and send zero.
 //
 // A follower reports on itself. The leader reports the highest latency among the voters other than
-// the recipient. Bits 0 to 4 are the flags below, bits 5 to 7 are reserved (kvd 1.11 uses bit 5), and the
-// remaining bits are the WAL latency in microseconds.
+// the recipient. Bits 0 to 4 are the flags below, bit 5 is reserved because kvd 1.11 uses it, bits 6 and 7 are the
+// state of the sender's WAL, and the remaining bits are the WAL latency in microseconds.
 type healthReport uint64
 
 const (
@@ -29,11 +29,23 @@ const (
 	reportFlagBits = 8
 )
 
+// The states of a WAL.
+const (
+	walUnreported healthReport = iota << 6 // the sender runs etcd or an older kvd
+	walWorking
+	walBlocked // a write has taken an election timeout, so the others learn of a stall before any WAL is hung
+	walHung
+
+	walStateMask = walHung
+)
+
 func newHealthReport(latency time.Duration) healthReport {
 	return healthReport(latency.Microseconds())<<reportFlagBits | reportKnown
 }
 
 func (r healthReport) has(flag healthReport) bool { return r&flag != 0 }
+
+func (r healthReport) walState() healthReport { return r & walStateMask }
 
 func (r healthReport) latency() time.Duration {
 	return time.Duration(min(r>>reportFlagBits, healthReport(time.Hour.Microseconds()))) * time.Microsecond
@@ -47,7 +59,7 @@ type voterSet uint64
 // peerHealth exchanges health reports with the other members. The loop owns it.
 type peerHealth struct {
 	*raftState
-	validFor    time.Duration
+	election    time.Duration                            // the election timeout, which is also how long a report is valid
 	isConnected func(id member.ID, since time.Time) bool // see Dependencies.Linked
 
 	own          healthReport
@@ -95,7 +107,7 @@ func (p *peerHealth) receive(m *raftpb.Message) {
 func (p *peerHealth) attach(m *raftpb.Message) {
 	switch m.GetType() {
 	case raftpb.MsgHeartbeat:
-		report := p.slowestExcept(m.GetTo())
+		report := p.slowestExcept(m.GetTo()) | p.own.walState()
 		if m.GetCommit() < p.core.commit {
 			report |= reportBehind
 		}
@@ -142,10 +154,52 @@ func (p *peerHealth) of(id uint64) (healthReport, bool) {
 		return p.own, true
 	}
 	r, ok := p.received[id]
-	if !ok || p.now.Sub(r.at) > p.validFor {
+	if !ok || p.now.Sub(r.at) > p.election {
 		return 0, false
 	}
 	return r.report, true
+}
+
+// isBlocked reports whether a report shows a WAL that is blocked or hung. An older kvd reports only a
+// latency, which includes the write in progress.
+func (p *peerHealth) isBlocked(r healthReport) bool {
+	if r.walState() == walUnreported {
+		return r.latency() >= p.election
+	}
+	return r.walState() != walWorking
+}
+
+// isQuorumBlocked reports whether this leader knows that no quorum can write, and so that no other
+// leader can be elected. A voter that has not reported recently may be able to write.
+func (p *peerHealth) isQuorumBlocked() bool {
+	writers := 0
+	for _, id := range p.core.Voters() {
+		if report, _ := p.of(id); !p.isBlocked(report) {
+			writers++
+		}
+	}
+	return writers < p.core.Quorum()
+}
+
+// isSilent reports whether this member must send neither heartbeats nor responses to them, because its
+// WAL is hung and they could prevent an election.
+//
+// A follower leaves that decision to the leader; see ignores. An older leader would count every response, so it
+// gets one only if it reports a blocked WAL, which it does only while it hears from all other voters.
+func (p *peerHealth) isSilent() bool {
+	switch {
+	case p.own.walState() != walHung:
+		return false
+	case p.core.Leading():
+		return !p.isQuorumBlocked()
+	}
+	leader, _ := p.of(p.core.leader)
+	return leader.walState() == walUnreported && !p.isBlocked(leader)
+}
+
+// ignores reports whether m is a response of a hung follower that must not count toward this leader's quorum.
+func (p *peerHealth) ignores(m *raftpb.Message) bool {
+	return m.GetType() == raftpb.MsgHeartbeatResp && healthReport(m.GetRejectHint()).walState() == walHung && !p.isQuorumBlocked()
 }
 
 // stalledWithin reports whether another member has reported within the period that it was stalled.

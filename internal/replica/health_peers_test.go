@@ -29,3 +29,23 @@ func TestFollowerIsBehindOnlySinceItsLastProgress(t *testing.T) {
 		}
 	}
 }
+
+func TestHungFollowerRespondsOnlyWhereItPreventsNoElection(t *testing.T) {
+	for name, c := range map[string]struct {
+		leader   healthReport
+		isSilent bool
+	}{
+		"etcd, or an older kvd that misses a voter": {0, true},
+		"an older kvd with working disks":           {newHealthReport(time.Millisecond), true},
+		"an older kvd in a shared stall":            {newHealthReport(2 * time.Second), false},
+		"a leader that can ignore the response":     {walWorking, false},
+	} {
+		p := peerHealth{
+			raftState: &raftState{core: &Core{self: 2, leader: 1}}, election: time.Second, own: walHung,
+			received: map[uint64]receivedReport{1: {report: c.leader}},
+		}
+		if got := p.isSilent(); got != c.isSilent {
+			t.Errorf("%s: the follower is silent: %t", name, got)
+		}
+	}
+}

@@ -112,15 +112,21 @@ func TestStalledFollowerWithLongestLogDoesNotBlockCluster(t *testing.T) {
 
 // The leader falls silent after two election timeouts, and the election begins within two more.
 func TestHungLeaderIsReplacedBesideAnImpairedFollower(t *testing.T) {
-	for _, fault := range []string{"stalled", "far behind"} {
+	for _, fault := range []string{"stalled", "stalled, with a reader", "far behind"} {
 		t.Run(fault, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := startStallable(t, 3, defaultTimeouts)
 				leader, impaired := leaderOf(t, c.members)
 				healthy := others(c.members, leader, impaired)[0]
-				if fault == "stalled" {
+				switch fault {
+				case "stalled":
 					c.stallApplier(t, leader, impaired)
-				} else {
+				case "stalled, with a reader":
+					c.stallApplier(t, leader, impaired)
+					for i := range 50 {
+						defer time.AfterFunc(time.Duration(i)*100*time.Millisecond, func() { impaired.Barrier(t.Context()) }).Stop()
+					}
+				default:
 					c.board.drop(func(m *raftpb.Message) bool {
 						return m.GetFrom() == leader.deps.Member && m.GetTo() == impaired.deps.Member && m.GetType() == raftpb.MsgApp
 					})
@@ -202,6 +208,72 @@ func TestRenewedLeaseSurvivesAStallOfSharedStorage(t *testing.T) {
 		if _, exists := leader.View().Leases.Lease(8); exists {
 			t.Error("the lease that was not renewed still exists")
 		}
+	})
+}
+
+// renewDuring fails the test unless the leader promptly renews a lease once a second.
+func renewDuring(t *testing.T, period time.Duration, leader *runningMember, id lease.ID) {
+	t.Helper()
+	for began := time.Now(); time.Since(began) < period; time.Sleep(time.Second) {
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		_, err := leader.Renew(ctx, id)
+		cancel()
+		if err != nil {
+			t.Fatalf("the renewal after %s: %v", time.Since(began), err)
+		}
+	}
+}
+
+// A client gives up its session unless it gets responses, even if the lease survives.
+func TestRenewalsGetResponsesWhileNoQuorumCanWrite(t *testing.T) {
+	for name, k := range map[string]struct {
+		size, hungFollowers int
+		leaderHangs         bool
+	}{
+		"all of three": {3, 2, true}, "the followers": {3, 2, false}, "the leader and a follower": {3, 1, true},
+		"all of five": {5, 4, true}, "three of five": {5, 2, true}, "one of two": {2, 0, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := startStallable(t, k.size, defaultTimeouts)
+				leader, _ := leaderOf(t, c.members)
+				leader.grant(7, 3)
+				synctest.Wait()
+				term := leader.Status().Term
+				c.wal[leader.deps.Member].Store(k.leaderHangs)
+				for _, m := range others(c.members, leader)[:k.hungFollowers] {
+					c.wal[m.deps.Member].Store(true)
+				}
+				go leader.put("hangs", "v")
+				renewDuring(t, 10*time.Second, leader, 7)
+				for i := range c.wal {
+					c.wal[i].Store(false)
+				}
+				renewDuring(t, 3*time.Second, leader, 7)
+				if leader.mustPut("after", "v"); leader.Status().Term != term {
+					t.Error("the stall has caused an election")
+				}
+			})
+		})
+	}
+}
+
+func TestHungLeaderIsReplacedOnceAQuorumCanWriteAgain(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := startStallable(t, 3, defaultTimeouts)
+		leader, follower := leaderOf(t, c.members)
+		leader.grant(7, 3)
+		synctest.Wait()
+		for i := range c.wal {
+			c.wal[i].Store(true)
+		}
+		go leader.put("hangs", "v")
+		renewDuring(t, 6*time.Second, leader, 7)
+		for _, m := range others(c.members, leader) {
+			c.wal[m.deps.Member].Store(false)
+		}
+		testkit.Within(t, 4200*time.Millisecond, "another member leads", anyLeads(others(c.members, leader)))
+		follower.mustPut("after", "v")
 	})
 }
 

@@ -245,6 +245,9 @@ func (l *loop) receive(m *raftpb.Message) error {
 		}
 	}
 	l.health.peers.receive(m)
+	if l.health.peers.ignores(m) {
+		return nil
+	}
 	if err := l.core.Step(m); err != nil {
 		l.r.logger.Debug("raft rejected a message", "type", m.GetType().String(), "from", member.ID(m.GetFrom()).String(), "error", err)
 	}

@@ -54,7 +54,7 @@ func (r *resignation) successor(commitStall time.Duration) uint64 {
 	var responsive, candidates []voter
 	r.core.Progress(func(id, match uint64) {
 		report, responds := r.peers.of(id)
-		if !responds || id == r.core.self || !slices.Contains(r.core.Voters(), id) {
+		if !responds || report.walState() == walHung || id == r.core.self || !slices.Contains(r.core.Voters(), id) {
 			return
 		}
 		responsive = append(responsive, voter{id, match, report})
@@ -79,10 +79,10 @@ func (r *resignation) successor(commitStall time.Duration) uint64 {
 	return best.id
 }
 
-// recordSilence is called on every tick of a leader whose WAL is hung. If that leader is replaced, the metric and
+// recordSilence is called on every tick of a leader that is silent. If that leader is replaced, the metric and
 // the symptom count it as a resignation.
 func (r *resignation) recordSilence(now time.Time) {
-	if !r.attempting(now) && !r.core.SoleVoter() {
+	if !r.attempting(now) {
 		r.logger.Warn("the leader sends no heartbeats while its WAL is hung, so that the other voters can elect a new leader")
 	}
 	r.attempt = ResignHungDisk

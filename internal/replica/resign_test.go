@@ -43,7 +43,7 @@ func TestSuccessorNeedsAQuorumThatWouldDoBetter(t *testing.T) {
 		"stuck, etcd takes over":      {stuck, stalled, report(0), 3},
 		"stuck, despite resignations": {stuck, resigned, stalled, 2},
 	} {
-		peers := &peerHealth{raftState: s, validFor: time.Second, received: map[uint64]receivedReport{2: c.second, 3: c.third}}
+		peers := &peerHealth{raftState: s, election: time.Second, received: map[uint64]receivedReport{2: c.second, 3: c.third}}
 		r := resignation{core: s.core, options: &Options{Election: time.Second}, peers: peers, commits: &commitWatch{}}
 		if got := r.successor(c.commitStall); got != c.want {
 			t.Errorf("%s: the successor is %d, want %d", name, got, c.want)
