@@ -47,6 +47,13 @@ func TestClocksMayDifferBetweenMembersAndRestarts(t *testing.T) {
 	l.finish()
 }
 
+func TestMemberStartsIfNoSignalCanBeQueued(t *testing.T) {
+	t.Parallel()
+	testkit.Need(t, "util-linux", "prlimit")
+	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{Env: []string{"GOMAXPROCS=2"}, Wrapper: []string{"prlimit", "--sigpending=0"}})
+	testkit.Value(m.Client().Put(t.Context(), "k", "v"))(t)
+}
+
 // A thread with raised slack is the runtime's monitor or an unused one. The others have returned to the default.
 func TestTimerSlackOfAMember(t *testing.T) {
 	t.Parallel()

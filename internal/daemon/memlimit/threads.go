@@ -1,6 +1,8 @@
 package memlimit
 
 import (
+	"bytes"
+	"fmt"
 	"os"
 	"runtime"
 	"syscall"
@@ -98,8 +100,20 @@ func RaiseTimerSlack() bool {
 	if slack := time.Duration(current); err != nil || slack != defaultSlack && slack != raisedSlack {
 		return false
 	}
+	if !canSignalAllThreads() { // AllThreadsSyscall would wait forever for a signal that was not queued.
+		return false
+	}
 	_, _, errno := syscall.AllThreadsSyscall(unix.SYS_PRCTL, unix.PR_SET_TIMERSLACK, uintptr(raisedSlack), 0)
 	return errno == 0
+}
+
+// canSignalAllThreads reports whether RLIMIT_SIGPENDING leaves ample room for a signal to each thread.
+func canSignalAllThreads() bool {
+	status, _ := os.ReadFile("/proc/self/status") // The scan fails if a sandbox hides the file.
+	_, rest, _ := bytes.Cut(status, []byte("\nThreads:"))
+	var threads, queued, limit uint64
+	_, err := fmt.Sscanf(string(rest), "%d\nSigQ: %d/%d", &threads, &queued, &limit)
+	return err == nil && queued+2*threads <= limit
 }
 
 // restoreTimerSlack undoes RaiseTimerSlack for the thread that calls it. The scheduler sleeps for microseconds before
