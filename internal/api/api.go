@@ -260,6 +260,9 @@ func (s *Server) CaughtUp() bool { return s.gate.isOpen.Load() }
 // about the cluster's keys, users or members.
 func (s *Server) HasJoined() bool { return s.gate.hasJoined() }
 
+// InRecoveryMode reports whether the member serves its old data because it has found no leader since its start.
+func (s *Server) InRecoveryMode() bool { return !s.CaughtUp() && s.gate.inRecoveryMode() }
+
 // Local returns an in-process connection to the services, for the JSON gateway.
 func (s *Server) Local() grpc.ClientConnInterface { return s.server.Local() }
 

@@ -343,6 +343,22 @@ func TestALargeWriteMovesToAnotherMember(t *testing.T) {
 	})
 }
 
+func TestAnIsolatedMemberDelaysAWriteOfEtcdsClientByAboutASecond(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		client := serveInMemory(t, isolated(t), newFakeMember(t)).client()
+		var slowest time.Duration
+		for range 12 {
+			began := time.Now()
+			testkit.Value(client.Put(t.Context(), "k", "v"))(t)
+			slowest = max(slowest, time.Since(began))
+			time.Sleep(73 * time.Millisecond)
+		}
+		if slowest.Round(time.Second) != time.Second {
+			t.Errorf("the slowest write took %s", slowest)
+		}
+	})
+}
+
 func TestAWriteOutlastsManyVisits(t *testing.T) {
 	for _, size := range []int{1, 300 << 10} {
 		synctest.Test(t, func(t *testing.T) {

@@ -34,6 +34,9 @@ const (
 	readHold         = 100 * time.Millisecond
 	defaultWriteHold = 10 * time.Second
 	maxWriteHold     = time.Minute
+	// etcdClientHold limits the hold for etcd's client, which repeats a write up to 100 times. A shorter one would
+	// use up those attempts during a brief loss of quorum.
+	etcdClientHold = time.Second
 )
 
 // A visit is a TCP connection to which the member has responded in recovery mode, because it may belong
@@ -226,6 +229,9 @@ func (g *startGate) handBack(ctx context.Context, v *visit, name string) error {
 	}
 	g.mu.Unlock()
 	hold := holdTime(ctx, isWrite)
+	if isEtcdClient {
+		hold = min(hold, etcdClientHold)
+	}
 	err := g.block(ctx, func(ctx context.Context) { g.sleep(ctx, hold) })
 
 	g.mu.Lock()

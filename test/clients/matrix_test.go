@@ -1,9 +1,11 @@
 package clients
 
 import (
+	"bufio"
 	"cmp"
 	"context"
 	"fmt"
+	"math"
 	"net/http"
 	"os"
 	"regexp"
@@ -32,6 +34,12 @@ const (
 	delayTolerance = 2 * time.Second
 	maxExtraDelay  = 30 * time.Second
 
+	// A member in recovery mode gets one connection for a Go client's visit, one that replaces it, and then one per
+	// reconnectInterval. With pick_first, a waiting write reconnects after each writeHold. See internal/api/DESIGN.md.
+	visitConnections  = 2
+	reconnectInterval = 18 * time.Second
+	writeHold         = time.Second
+
 	// idleTime exceeds the 5 s within which an idle Python client notices a closed connection.
 	// A request before that may fail with either server.
 	idleTime = 6 * time.Second
@@ -53,11 +61,12 @@ var (
 )
 
 type scenario struct {
-	name      string
-	inject    func(*cluster)
-	restarted int // the number of members
-	roles     []role
-	args      []string
+	name         string
+	inject       func(*cluster)
+	restarted    int // the number of members
+	roles        []role
+	args         []string
+	isLeaderless bool // the restarted members find no leader, so kvd enters recovery mode
 }
 
 // TestNoClientDoesWorseThanAgainstTheControls runs each scenario on kvd, etcd and the previous kvd at the same time.
@@ -77,9 +86,9 @@ func TestNoClientDoesWorseThanAgainstTheControls(t *testing.T) {
 	}
 	servers := []oracle.Binary{oracle.UnderTest(t), oracle.Etcd(t), oracle.Previous(t)}
 	for _, s := range []scenario{
-		{"isolated", (*cluster).restartIsolated, 1, activeRoles, nil},
-		{"behind", (*cluster).restartBehind, 1, activeRoles, shortLog},
-		{"all", (*cluster).restartAll, members, waitingRoles, nil},
+		{"isolated", (*cluster).restartIsolated, 1, activeRoles, nil, true},
+		{"behind", (*cluster).restartBehind, 1, activeRoles, shortLog, false},
+		{"all", (*cluster).restartAll, members, waitingRoles, nil, true},
 	} {
 		t.Run(s.name, func(t *testing.T) {
 			results := make([][]result, len(servers))
@@ -104,6 +113,7 @@ type result struct {
 	firstError                error
 	slowest                   time.Duration // of all requests, however they ended
 	lostSessions              int
+	maxConnections            int // the documented limit, which replaces the comparison with the controls; 0 if there is none
 }
 
 // schedule returns how many requests a client sends, at what interval, and with what timeout.
@@ -117,6 +127,21 @@ func (r role) schedule() (requests int, interval, timeout time.Duration) {
 	return int((faultDuration - r.delay).Seconds()), time.Second, requestTimeout
 }
 
+// maxConnections returns how many connections a Go client may open beside members in recovery mode, or 0 for other cases.
+func (s scenario) maxConnections(c *client) int {
+	period := faultDuration
+	if !c.connected {
+		period -= c.delay
+	}
+	switch _, isGo := c.driver.(*goDriver); {
+	case !isGo || !s.isLeaderless:
+		return 0
+	case c.waits && c.policy == "pick_first":
+		return s.restarted * (visitConnections + int(period/writeHold))
+	}
+	return members - s.restarted + s.restarted*(visitConnections+int(math.Ceil(period.Seconds()/reconnectInterval.Seconds())))
+}
+
 // measure has each client send its requests on schedule, whether or not its earlier ones have ended.
 // That way, a client sends as many to each server.
 func (s scenario) measure(c *cluster) []result {
@@ -128,7 +153,7 @@ func (s scenario) measure(c *cluster) []result {
 	for i, client := range c.clients {
 		r := &results[i]
 		sent, interval, timeout := client.schedule()
-		*r = result{label: client.label, sent: sent}
+		*r = result{label: client.label, sent: sent, maxConnections: s.maxConnections(client)}
 		first := client.delay + time.Duration(i)*time.Second/time.Duration(len(c.clients)) // This avoids bursts.
 		for n := range r.sent {
 			requests.Go(func() {
@@ -199,8 +224,8 @@ func (s scenario) worse(got, control result) (in []string) {
 	if got.failed > control.failed+min(control.failed, 1) {
 		in = append(in, fmt.Sprintf("%d failed requests instead of %d; the first: %v", got.failed, control.failed, got.firstError))
 	}
-	if got.connections > control.connections+s.restarted {
-		in = append(in, fmt.Sprintf("%d connections instead of %d", got.connections, control.connections))
+	if limit := cmp.Or(got.maxConnections, control.connections+s.restarted); got.connections > limit {
+		in = append(in, fmt.Sprintf("%d connections instead of at most %d", got.connections, limit))
 	}
 	if got.slowest-control.slowest > min(control.slowest+delayTolerance, maxExtraDelay) {
 		in = append(in, fmt.Sprintf("the slowest request took %.1f s instead of %.1f s", got.slowest.Seconds(), control.slowest.Seconds()))
@@ -269,4 +294,35 @@ func (c *cluster) requireService(meanwhile func()) {
 		})
 	}
 	meanwhile()
+}
+
+// Patroni can cancel a watch only after a response header that keeps the connection open.
+func TestJSONWatchGetsItsHeaderInRecoveryModeAndItsEventsLater(t *testing.T) {
+	t.Parallel()
+	c := oracle.StartCluster(t, []oracle.Binary{oracle.UnderTest(t)}, oracle.ClusterOptions{Size: 2})
+	testkit.Value(c.Client(t, 0).Put(t.Context(), key, "v"))(t)
+	c.Members[0].Stop()
+	c.Kill(1)
+	c.Members[0].Relaunch()
+	client := &http.Client{Timeout: testkit.Timeout}
+	post := func(path, body string) (*http.Response, error) {
+		return client.Post(c.Members[0].ClientURL+"/v3/"+path, "application/json", strings.NewReader(body))
+	}
+	testkit.Retry(t, "a read in recovery mode", func(context.Context) error {
+		response, err := post("kv/range", `{"key":"a2V5","serializable":true}`)
+		if err != nil {
+			return err
+		}
+		return response.Body.Close()
+	})
+	watch := testkit.Value(post("watch", `{"create_request":{"key":"a2V5","start_revision":1}}`))(t)
+	defer watch.Body.Close()
+	if watch.StatusCode != http.StatusOK || watch.Close {
+		t.Errorf("the status is %s, and the connection will be closed: %t", watch.Status, watch.Close)
+	}
+	c.Members[1].Relaunch()
+	lines := bufio.NewReader(watch.Body)
+	for _, want := range []string{`"created":true`, `"events"`} {
+		testkit.Contains(t, testkit.Value(lines.ReadString('\n'))(t), want)
+	}
 }

@@ -39,6 +39,8 @@ type jsonHandler struct {
 	memory   admission.Memory
 	stall    time.Duration // abort a response that is not read for this long; 0 means never
 	log      *slog.Logger
+
+	inRecoveryMode func() bool // may be nil
 }
 
 // newJSONHandler returns a gateway. It fails only if the service descriptors are invalid.

@@ -6,10 +6,13 @@ import (
 	"errors"
 	"io"
 	"net/http"
+	"sync"
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/transport/rpc"
 )
 
 // stream returns the handler for a streaming RPC. It writes each response as a JSON object followed
@@ -46,7 +49,11 @@ func (h *jsonHandler) stream(to route) http.HandlerFunc {
 			return
 		}
 		if to.clientStreams {
-			defer h.sendRequests(from, to, call, cancel)()
+			decoded := make(chan struct{})
+			defer h.sendRequests(from, to, call, cancel, sync.OnceFunc(func() { close(decoded) }))()
+			if to.method == rpc.Watch && h.inRecoveryMode != nil && h.inRecoveryMode() {
+				h.sendHeaderEarly(ctx, from, decoded)
+			}
 		} else if err = errors.Join(call.SendMsg(in), call.CloseSend()); err != nil {
 			fail(err)
 			return
@@ -70,17 +77,30 @@ func (h *jsonHandler) stream(to route) http.HandlerFunc {
 	}
 }
 
+// sendHeaderEarly sends the response header of a watch that will wait. Patroni cannot cancel a watch before it has the
+// header, and would keep trusting the old keys that it has just read. Nor can it cancel one whose header says
+// "Connection: close", so the request is read first.
+func (h *jsonHandler) sendHeaderEarly(ctx context.Context, from *interruptibleBody, decoded <-chan struct{}) {
+	select {
+	case <-decoded:
+		from.closeUnlessComplete()
+		from.w.Header().Set("Content-Type", h.marshal.ContentType(nil))
+		http.NewResponseController(from.w).Flush() //nolint:errcheck // a disconnection ends the call
+	case <-ctx.Done():
+	}
+}
+
 // sendRequests starts a goroutine that forwards the requests in the body. The returned function
 // stops that goroutine and waits for it. If the body cannot be decoded, the goroutine cancels the
 // call.
 func (h *jsonHandler) sendRequests(
-	from *interruptibleBody, to route, call grpc.ClientStream, cancel context.CancelCauseFunc,
+	from *interruptibleBody, to route, call grpc.ClientStream, cancel context.CancelCauseFunc, onDecoded func(),
 ) (stop func()) {
 	http.NewResponseController(from.w).EnableFullDuplex() //nolint:errcheck // HTTP/2 and WebSockets are always full duplex
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		if err := h.forwardRequests(h.meter(from), to, call); err != nil {
+		if err := h.forwardRequests(h.meter(from), to, call, onDecoded); err != nil {
 			cancel(err)
 		}
 	}()
@@ -97,7 +117,8 @@ func (h *jsonHandler) sendRequests(
 }
 
 // forwardRequests decodes and sends one JSON request after another, until the body or the call ends.
-func (h *jsonHandler) forwardRequests(body *meteredBody, to route, call grpc.ClientStream) error {
+// It calls onDecoded for each request, and for the end of the body.
+func (h *jsonHandler) forwardRequests(body *meteredBody, to route, call grpc.ClientStream, onDecoded func()) error {
 	defer body.release()
 	decoder := runtime.DecoderWrapper{Decoder: json.NewDecoder(body), UnmarshalOptions: h.marshal.UnmarshalOptions}
 	for {
@@ -105,10 +126,12 @@ func (h *jsonHandler) forwardRequests(body *meteredBody, to route, call grpc.Cli
 		err := decoder.Decode(in)
 		switch {
 		case errors.Is(err, io.EOF):
+			onDecoded()
 			return call.CloseSend()
 		case err != nil:
 			return body.statusOf(err)
 		}
+		onDecoded()
 		if err := call.SendMsg(in); err != nil {
 			return nil // the call has ended; RecvMsg returns the cause
 		}
