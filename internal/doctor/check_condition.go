@@ -18,6 +18,23 @@ const (
 		"and for packet loss in one direction: heartbeats are small, and may pass where log entries do not"
 )
 
+// remedyForWriteBlocker returns the remedy for a symptom that keeps a member from writing.
+func remedyForWriteBlocker(kind symptom.Kind) string {
+	switch kind {
+	case symptom.ApplyStalled, notApplying:
+		return "if the member is applying a very large deletion or transaction, " +
+			"wait for it to finish. Otherwise, " + inspectDisk + "; `journalctl -u kvd` has details"
+	case symptom.CommitStalled:
+		return inspectPath
+	case symptom.NotReceiving:
+		return "check `journalctl -u kvd` on its host: the member may be receiving a snapshot, " +
+			"or lack the disk space for one. Otherwise, " + inspectPath
+	default:
+		return inspectDisk + ". Also check whether the file system is frozen or the volume is detached. " +
+			"The member recovers when the write completes"
+	}
+}
+
 func (e *examination) checkDisks(r *report) {
 	for _, m := range e.Members {
 		for _, s := range m.Symptoms() {
@@ -26,8 +43,7 @@ func (e *examination) checkDisks(r *report) {
 			switch s.Kind {
 			case symptom.WALHung, symptom.DatabaseHung:
 				severity = Problem
-				remedy = inspectDisk + ". Also check whether the file system is frozen or the volume is detached. " +
-					"The member recovers when the write completes"
+				remedy = remedyForWriteBlocker(s.Kind)
 			case symptom.WALOutlier:
 				severity = Problem
 				remedy = inspectDisk + ". The member still counts toward quorum, but its own clients wait for this disk"
@@ -47,7 +63,8 @@ func (e *examination) checkDisks(r *report) {
 				continue
 			}
 			if m == e.Leader() && (s.Kind == symptom.WALOutlier || s.Kind == symptom.WALSlow) {
-				remedy += e.adviseMoveLeader()
+				remedy += ". The member is the leader, so new sessions and locks can fail at all members if its writes take over a second" +
+					e.adviseMoveLeader()
 			}
 			r.add(severity, m.Label()+": "+s.Text, remedy).about(m).dueTo(cause{"disks", m.GetID()})
 		}
@@ -71,7 +88,7 @@ func (c *Cluster) adviseMoveLeader() string {
 	if !reachesAll {
 		return ""
 	}
-	return fmt.Sprintf(". The member is the leader, so on its host, run `kvctl move-leader %x` to transfer leadership to %s, "+
+	return fmt.Sprintf(". On its host, run `kvctl move-leader %x` to transfer leadership to %s, "+
 		"which reaches all other members", to.GetID(), to.Label())
 }
 
@@ -92,15 +109,12 @@ func (e *examination) checkReplication(r *report) {
 		for _, s := range m.Symptoms() {
 			severity, remedy := Problem, ""
 			switch s.Kind {
-			case symptom.ApplyStalled, notApplying:
-				remedy = "if the member is applying a very large deletion or transaction, " +
-					"wait for it to finish. Otherwise, " + inspectDisk + "; `journalctl -u kvd` has details"
+			case symptom.ApplyStalled, notApplying, symptom.CommitStalled:
+				remedy = remedyForWriteBlocker(s.Kind)
 			case symptom.ResignedApplyStalled:
 				severity = Warning
 				remedy = "run `journalctl -u kvd` on the member's host to see which operation was slow. " +
 					"This finding clears five minutes after the event"
-			case symptom.CommitStalled:
-				remedy = inspectPath
 			case symptom.ResignedCommitStalled:
 				severity = Warning
 				remedy = inspectPath + ". This finding clears five minutes after the event"
@@ -109,8 +123,7 @@ func (e *examination) checkReplication(r *report) {
 				remedy = "on the receiver's host, check `journalctl -u kvd` and the free disk space. " +
 					"A proxy between the members must allow large and long requests"
 			case symptom.NotReceiving:
-				remedy = "check `journalctl -u kvd` on its host: the member may be receiving a snapshot, " +
-					"or lack the disk space for one. Otherwise, " + inspectPath
+				remedy = remedyForWriteBlocker(s.Kind)
 				if !m.isKvd() { // etcd does not report a hung disk, which has the same effect.
 					remedy += ". Also, " + inspectDisk
 				}

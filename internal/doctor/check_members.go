@@ -65,7 +65,7 @@ func (m *Member) mayBeCorrupt(alarms []*pb.AlarmMember) bool {
 
 func (e *examination) checkMembers(r *report) {
 	for _, m := range e.Members {
-		switch {
+		switch blocked, isBlocked := errors.AsType[cannotWriteError](m.Err); {
 		case m.IsSpare():
 			r.add(OK, m.Label()+" is a spare", "")
 		case m.Up():
@@ -79,6 +79,8 @@ func (e *examination) checkMembers(r *report) {
 				}
 				r.add(Note, m.Label()+" is a learner and does not vote", remedy)
 			}
+		case isBlocked:
+			r.add(Problem, m.Label()+": "+blocked.Error(), remedyForWriteBlocker(blocked.kind)).about(m)
 		case errors.Is(m.Err, errStarting):
 			r.add(Problem, m.Label()+" is starting and has not caught up, so it serves no clients",
 				"wait for it; on its host, `systemctl status kvd` shows what it is waiting for").about(m)

@@ -50,7 +50,7 @@ func reportedLeader(members []*Member) uint64 {
 // onlyPeersReach reports whether a member does not respond to this client, although another member is
 // connected to it.
 func (c *Cluster) onlyPeersReach(m *Member) bool {
-	isExplained := errors.Is(m.Err, errCannotWrite) || errors.Is(m.Err, errStarting)
+	isExplained := errors.As(m.Err, new(cannotWriteError)) || errors.Is(m.Err, errStarting)
 	return !m.Up() && !isExplained && slices.ContainsFunc(c.up(), func(other *Member) bool {
 		return other.metrics != nil && other.metrics.peers[m.GetID()]
 	})

@@ -27,7 +27,12 @@ const (
 	connectPoll    = 200 * time.Millisecond
 )
 
-var errCannotWrite = errors.New("the member is running but cannot write")
+// cannotWriteError means that a member serves only its metrics, which show a symptom that blocks writes.
+type cannotWriteError struct{ kind symptom.Kind }
+
+func (e cannotWriteError) Error() string {
+	return fmt.Sprintf("the member is running but cannot write (%s)", e.kind)
+}
 
 var errStarting = errors.New("the member is starting and has not caught up")
 
@@ -218,7 +223,7 @@ func (r *endpointResult) query(ctx context.Context, c *Client) {
 	// Logging in goes through the Raft log, so it fails on a member that cannot write. Report that
 	// as the cause.
 	if r.err != nil && r.metrics != nil && r.metrics.writeBlocker != "" {
-		r.err = fmt.Errorf("%w (%s)", errCannotWrite, r.metrics.writeBlocker)
+		r.err = cannotWriteError{r.metrics.writeBlocker}
 	}
 }
 
