@@ -108,9 +108,7 @@ func (m *memberRole) newCoordinator() *restart.Coordinator {
 		})
 		return err
 	}
-	identity := identityOptions(m.config)
 	return restart.New(restart.Dependencies{
-		Dir:            identity.Paths().Own,
 		Surveyor:       m.cluster.surveyor,
 		Propose:        m.replica.Propose,
 		RequestRestart: request,

@@ -2,15 +2,11 @@ package restart
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"time"
 
-	"kvd/internal/base/atomicfile"
 	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/doctor/symptom"
@@ -35,48 +31,9 @@ type attempt struct {
 	// recovers when a partition heals, but not if its members have meanwhile restarted into a
 	// release that fails to start.
 	needsQuorum bool
-	// isRepair lets one of two remaining voters stop. A third may be unable to join before that restart, as
-	// when the CA keys are lost.
+	// isRepair lets a member without a leader stop although another holds the lock. That member may be unable to
+	// return before the repair, as when the CA keys are lost.
 	isRepair bool
-}
-
-// threeVotersFile exists if the cluster has had at least three voters since it last had one. The replicated state
-// cannot tell that, because a pair that has replaced a member also lists a removed one.
-const threeVotersFile = "had-three-voters"
-
-func (c *Coordinator) threeVotersPath() string { return filepath.Join(c.Dir, threeVotersFile) }
-
-// recordVoters maintains threeVotersFile. The caller must hold c.deciding.
-func (c *Coordinator) recordVoters() {
-	if !c.Serving() { // It may be replaying old membership changes.
-		return
-	}
-	voters := len(c.Surveyor.View().Members.Voters())
-	mayBeDeleted := voters == 2 && c.hadThreeVoters.Load() // by an operator who wants to stay with two
-	if voters == c.voters && !c.isUnrecorded && !mayBeDeleted {
-		return
-	}
-	c.voters = voters
-	switch {
-	case voters == 1:
-		c.isUnrecorded = false
-		_ = os.Remove(c.threeVotersPath()) // A file that remains only postpones restarts, whose status names it.
-	case c.isUnrecorded, voters > 2 && !c.loadThreeVoters():
-		c.isUnrecorded = atomicfile.Write(c.threeVotersPath(), nil, atomicfile.Options{}) != nil
-	}
-	c.loadThreeVoters()
-}
-
-// loadThreeVoters updates and returns c.hadThreeVoters. The caller must hold c.deciding.
-func (c *Coordinator) loadThreeVoters() bool {
-	_, err := os.Stat(c.threeVotersPath())
-	c.hadThreeVoters.Store(c.isUnrecorded || !errors.Is(err, os.ErrNotExist))
-	return c.hadThreeVoters.Load()
-}
-
-// awaitsThirdVoter reports whether the attempt must wait because two voters are left of a larger cluster.
-func (c *Coordinator) awaitsThirdVoter(s survey.Cluster, a attempt) bool {
-	return !a.isRepair && len(s.Members.Voters()) == 2 && len(s.Removed) > 0 && c.hadThreeVoters.Load()
 }
 
 // acquire makes one attempt to get permission to stop.
@@ -85,7 +42,6 @@ func (c *Coordinator) awaitsThirdVoter(s survey.Cluster, a attempt) bool {
 // the others, and says why. If it has taken the lock, c.intent is set. The caller must hold
 // c.deciding, and must clear c.intent afterward.
 func (c *Coordinator) acquire(ctx context.Context, a attempt) (note string, wait rolling.Wait) {
-	c.recordVoters()
 	s := c.Surveyor.Confirm(ctx)
 	note = c.exemption(s, a)
 	// Without quorum or with an alarm, no lock can be taken. The only voter needs none.
@@ -135,7 +91,7 @@ func (c *Coordinator) exemption(s survey.Cluster, a attempt) string {
 	c.mu.Unlock()
 	self, _ := s.Members.Find(s.Self)
 	size := len(s.Members.Voters())
-	if s.Vacancy().Phase == survey.Open || c.awaitsThirdVoter(s, a) {
+	if s.Vacancy().Phase == survey.Open {
 		size++ // The cluster is only briefly smaller.
 	}
 	// The holder's return may bring the quorum back. Its lock cannot expire without a leader.
@@ -161,7 +117,7 @@ func (c *Coordinator) exemption(s survey.Cluster, a attempt) string {
 
 // obstacle returns the condition that prevents the member from stopping, if any.
 func (c *Coordinator) obstacle(ctx context.Context, s survey.Cluster, a attempt) rolling.Wait {
-	_, awaited := c.membershipObstacle(s, a)
+	_, awaited := c.membershipObstacle(s)
 	switch locked := c.waitForLock(); {
 	case !s.Confirmed:
 		return rolling.Wait{Reason: rolling.ForQuorum, Detail: "a leader"}
@@ -177,7 +133,7 @@ func (c *Coordinator) obstacle(ctx context.Context, s survey.Cluster, a attempt)
 
 // membershipObstacle returns what the member waits for even if all members are up and connected, or "". A client
 // cannot observe these obstacles, so Symptoms reports them with the returned kind.
-func (c *Coordinator) membershipObstacle(s survey.Cluster, a attempt) (kind symptom.Kind, awaited string) {
+func (c *Coordinator) membershipObstacle(s survey.Cluster) (kind symptom.Kind, awaited string) {
 	self, _ := s.Members.Find(s.Self)
 	joining := s.Members.Where(func(m survey.Member) bool { return m.Learner && !m.Started() })
 	switch vacancy := s.Vacancy(); {
@@ -190,9 +146,6 @@ func (c *Coordinator) membershipObstacle(s survey.Cluster, a attempt) (kind symp
 	case len(s.Members.Voters()) == 2 && len(joining) > 0 && len(s.Removed) > 0:
 		return symptom.RestartBlocked, fmt.Sprintf(`the learner at %s to join (if it will not, run "kvctl member remove %s")`,
 			strings.Join(joining[0].PeerURLs, ","), joining[0].ID)
-	case c.awaitsThirdVoter(s, a):
-		return symptom.RestartBlocked,
-			fmt.Sprintf("a third voter to replace the removed one (to stay with two, delete %s)", c.threeVotersPath())
 	}
 	return "", ""
 }
@@ -203,7 +156,7 @@ func (c *Coordinator) Symptoms() symptom.List {
 	if !c.Serving() { // It may be replaying old membership changes.
 		return nil
 	}
-	kind, awaited := c.membershipObstacle(c.Surveyor.View(), attempt{})
+	kind, awaited := c.membershipObstacle(c.Surveyor.View())
 	if wal := c.Surveyor.Replica.Status().Condition.WAL; awaited == "" && wal.Slow && wal.Latency >= blockingLatency {
 		kind = symptom.RestartBlocked
 		awaited = fmt.Sprintf("a slow disk: WAL writes take %s", wal.Latency.Round(time.Millisecond))

@@ -10,7 +10,6 @@ import (
 	"fmt"
 	"log/slog"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -42,8 +41,6 @@ type Dependencies struct {
 	// IsDisputed reports whether a peer reports this member as removed, in a split brain. The member would
 	// then exit at its next start.
 	IsDisputed func() bool
-	// Dir is the directory for threeVotersFile.
-	Dir string
 	// Role returns the value of rolling.Member.Role. It may be nil.
 	Role func() *rolling.Role
 	// Renew resets a lease to its full TTL.
@@ -67,12 +64,8 @@ type Coordinator struct {
 	// deciding is a semaphore that serializes everything that takes or releases the restart lock.
 	// It is held during requests to other members. State must not acquire it, because two members
 	// could then wait for each other.
-	deciding     chan struct{}
-	nextCheck    time.Time // guarded by deciding
-	voters       int       // their number at the last poll; guarded by deciding
-	isUnrecorded bool      // threeVotersFile could not be written; guarded by deciding
-	// hadThreeVoters caches threeVotersFile, so that Symptoms never waits for the disk.
-	hadThreeVoters atomic.Bool
+	deciding  chan struct{}
+	nextCheck time.Time // guarded by deciding
 
 	mu           sync.Mutex
 	pending      bool
@@ -94,7 +87,6 @@ func New(d Dependencies) *Coordinator {
 			"labeled by what it is waiting for.", "reason", "detail"),
 	}
 	c.gauge.WithLabelValues("", "")
-	c.loadThreeVoters()
 	return c
 }
 
@@ -214,7 +206,6 @@ func (c *Coordinator) leavingLocked() bool { return c.exiting || time.Now().Befo
 // poll advances a pending restart by one attempt.
 func (c *Coordinator) poll(ctx context.Context) {
 	defer c.decide()()
-	c.recordVoters()
 	c.mu.Lock()
 	if c.Surveyor.Replica.Status().Leader != 0 {
 		c.lastLeader = time.Now()

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
-	"os"
 	"strings"
 	"sync"
 	"testing"
@@ -48,7 +47,6 @@ type cluster struct {
 type node struct {
 	c           *cluster
 	id          member.ID
-	dir         string
 	coordinator *Coordinator // nil while it is down
 	since       time.Time
 	stop        context.CancelFunc
@@ -79,7 +77,7 @@ func withCluster(t *testing.T, voters int, test func(t *testing.T, c *cluster)) 
 
 func (c *cluster) add(change raftpb.ConfChangeType) *node {
 	c.mu.Lock()
-	n := &node{c: c, dir: c.t.TempDir(), id: member.ID(len(c.nodes) + 1)}
+	n := &node{c: c, id: member.ID(len(c.nodes) + 1)}
 	name := fmt.Sprint("n", len(c.nodes)+1)
 	m := member.Member{ID: n.id, Name: name, PeerURLs: []string{"http://" + name}, Learner: change == raftpb.ConfChangeAddLearnerNode}
 	c.index++
@@ -166,7 +164,7 @@ func (n *node) start() {
 	due := make(chan struct{})
 	coordinator := New(Dependencies{
 		Surveyor: &survey.Surveyor{Self: n.id, Replica: n, Peers: n}, Propose: n.Propose, RequestRestart: n.RequestRestart,
-		Dir: n.dir, Serving: func() bool { return true }, Supervised: true, Logger: slog.New(slog.DiscardHandler),
+		Serving: func() bool { return true }, Supervised: true, Logger: slog.New(slog.DiscardHandler),
 		IsDisputed: func() (disputed bool) {
 			n.c.with(func() { disputed = n.c.split })
 			return disputed
@@ -549,18 +547,6 @@ func (n *node) expectDenial(kind symptom.Kind) {
 	testkit.Contains(t, found[0].Text, p.Wait.Detail)
 }
 
-func TestShrunkClusterHasNoSymptomOnceTheOperatorAcceptsIt(t *testing.T) {
-	withCluster(t, 3, func(t *testing.T, c *cluster) {
-		c.remove(c.nodes[2])
-		c.nodes[0].expectDenial(symptom.RestartBlocked)
-		testkit.Must(t, os.Remove(c.nodes[0].current().threeVotersPath()))
-		time.Sleep(time.Minute)
-		if found := c.nodes[0].current().Symptoms(); found != nil {
-			t.Error(found)
-		}
-	})
-}
-
 // remove applies the removal of a member, which leaves no vacancy record.
 func (c *cluster) remove(n *node) {
 	c.with(func() {
@@ -571,22 +557,16 @@ func (c *cluster) remove(n *node) {
 	time.Sleep(minUptime)
 }
 
-func TestTwoVotersThatAreLeftOfThreeWaitForAThird(t *testing.T) {
+func TestTwoVotersThatAreLeftOfThreeRestartInTurn(t *testing.T) {
 	withCluster(t, 3, func(t *testing.T, c *cluster) {
 		c.remove(c.nodes[2])
-		c.nodes[0].powerOff()
-		c.nodes[0].start()
 		first := c.nodes[0].current()
-		testkit.Contains(t, first.MayStop(t.Context(), true).Wait.Detail, "a third voter", first.threeVotersPath())
-		if p := first.MayStopForRepair(t.Context()); !p.Granted || !c.locked() {
-			t.Errorf("a repair: %+v", p)
+		if found := first.Symptoms(); found != nil {
+			t.Error(found)
 		}
+		testkit.Contains(t, first.MayStop(t.Context(), true).Note, "two voters needs both")
 		first.Release(t.Context())
 		testkit.Must(t, errors.Join(first.Schedule(), c.nodes[1].current().Schedule()))
-		c.expect(0, 1)
-		testkit.Must(t, os.Remove(first.threeVotersPath()))
-		c.expect(1, 1)
-		c.add(raftpb.ConfChangeAddNode)
 		c.expect(2, 1)
 	})
 }

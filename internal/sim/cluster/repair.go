@@ -138,12 +138,6 @@ func (o *operator) checkRestartPermitted(kept *history) {
 		if result.ok() || strings.Contains(result.output, "restart lock") {
 			return
 		}
-		if kept.voterCount() == 2 && strings.Contains(result.output, "to stay with two, delete") {
-			if o.reportsHealthy(h) {
-				o.failf(plan.FalselyHealthy, "may-stop on %v says: %s", h, result.output)
-			}
-			h.Remove(dataDir + "/member/kvd/had-three-voters") // No voter is lacking, so the operator follows the advice.
-		}
 	}
 	o.failf(plan.RestartBlocked, "%s", result.output)
 }
