@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -67,7 +68,7 @@ func (l *ledger) drain() (segments []backup.Object) {
 func (s *session) startAudits(segments []backup.Object) {
 	a := &auditor{
 		destination: s.destination, generation: s.shipper.generation, ledger: &s.shipper.ledger, begun: time.Now(),
-		floor: s.shipper.sent, sizes: map[string]int64{},
+		floor: s.shipper.sent, sizes: map[string]int64{}, awaited: map[string]time.Time{},
 	}
 	if s.shipper.hasSnapshot() {
 		a.floor = s.shipper.snapshot.Last
@@ -151,8 +152,8 @@ func (s *session) applyAudit(result auditResult) (restartReason string) {
 // An audit has three steps:
 //
 //  1. List the end of the session's generation, and check that the newest snapshot and the segments
-//     after it form an unbroken chain to the last entry sent. A listing can lag, so an object
-//     that it omits or shows with another size is read directly. A remaining loss is confirmed with a
+//     after it form an unbroken chain to the last entry sent. A listing can lag, so a new object
+//     that it omits, and any that it shows with another size, is read directly. A remaining loss is confirmed with a
 //     full listing, because a merged segment that starts earlier may have replaced the missing ones.
 //  2. Examine each listed segment that this session did not upload. If its last entry is in this
 //     member's Raft log, it is a late upload by the previous leader. Otherwise another cluster has
@@ -189,6 +190,11 @@ type auditor struct {
 	fork     string           // evidence of a second writer in this generation, or ""
 	adjacent map[string]*adjacentGeneration
 
+	// awaited has the names of the new objects that no listing has shown yet, and when the auditor learned of each.
+	// Any other unlisted object is lost, because a restore would not find it.
+	awaited  map[string]time.Time
+	snapshot backup.Object // the newest one at the last audit
+
 	// A snapshot that is listed with an unexpected size is downloaded only once.
 	resized       backup.Object
 	resizedIntact bool
@@ -198,6 +204,11 @@ type auditor struct {
 // after it. The parameter sent is the index of the last entry that was uploaded.
 func (a *auditor) run(ctx context.Context, sent uint64, result *auditResult) error {
 	a.floor = max(a.floor, result.snapshot.Last)
+	maps.DeleteFunc(a.awaited, func(_ string, since time.Time) bool { return time.Since(since) > maxListingLag })
+	if result.snapshot != a.snapshot {
+		a.snapshot = result.snapshot
+		a.awaited[a.snapshot.Name()] = time.Now()
+	}
 	g, err := a.listOwn(ctx, a.first, result.snapshot, sent)
 	if err != nil {
 		return err
@@ -237,7 +248,7 @@ func (a *auditor) advance(segments []backup.Object) {
 }
 
 // listOwn lists the session's generation, skipping the segments that begin before the given index.
-// It omits segments that are damaged or not authentic, and adds the unlisted objects that exist and
+// It omits segments that are damaged or not authentic, and adds the awaited objects that exist and
 // lead from snapshot to the index sent.
 func (a *auditor) listOwn(ctx context.Context, first uint64, snapshot backup.Object, sent uint64) (*backup.Generation, error) {
 	_, number, _ := backup.ParseGeneration(a.generation + "/")
@@ -250,6 +261,12 @@ func (a *auditor) listOwn(ctx context.Context, first uint64, snapshot backup.Obj
 		}
 	}
 	a.sending = sending
+	for _, obj := range sending {
+		a.awaited[obj.Name()] = time.Now()
+	}
+	for _, obj := range slices.Concat(g.Snapshots, g.Segments) {
+		delete(a.awaited, obj.Name())
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -293,8 +310,8 @@ func (a *auditor) checkListed(ctx context.Context, obj backup.Object) (int64, er
 }
 
 // addUnlisted follows the log from the floor to the index sent. Where it meets a known segment that is not
-// among the listed ones in sizes, it reads the header, and adds the segment to g and to sizes if it
-// exists. It reads nothing beyond a gap, so an emptied target costs few requests.
+// among the listed ones in sizes, it adds the segment to g and to sizes if it is only listed
+// late. It reads nothing beyond a gap, so an emptied target costs few requests.
 func (a *auditor) addUnlisted(ctx context.Context, g *backup.Generation, sizes map[string]int64, sent uint64) error {
 	unlisted := map[backup.Object]bool{}
 	for name, size := range a.sizes {
@@ -310,7 +327,7 @@ func (a *auditor) addUnlisted(ctx context.Context, g *backup.Generation, sizes m
 	for _, obj := range g.Segments {
 		continues := reached < sent && obj.First <= reached+1 && obj.Last > reached
 		if unlisted[obj] && continues {
-			_, exists, err := a.archive.Authentic(ctx, obj)
+			exists, err := a.isListedLate(ctx, obj)
 			if err != nil {
 				return err
 			}
@@ -329,6 +346,18 @@ func (a *auditor) addUnlisted(ctx context.Context, g *backup.Generation, sizes m
 	return nil
 }
 
+// isListedLate reports whether an unlisted object is awaited, and exists.
+func (a *auditor) isListedLate(ctx context.Context, obj backup.Object) (bool, error) {
+	if _, isAwaited := a.awaited[obj.Name()]; !isAwaited {
+		return false, nil
+	}
+	_, exists, err := a.archive.Authentic(ctx, obj)
+	if errors.Is(err, target.ErrDenied) { // Some stores and policies deny the read of a missing object.
+		return false, nil
+	}
+	return exists, err
+}
+
 // confirmSnapshot reads a snapshot directly unless g lists it as uploaded, and corrects g if the listing
 // is wrong.
 func (a *auditor) confirmSnapshot(ctx context.Context, g *backup.Generation, snapshot backup.Object) (err error) {
@@ -336,7 +365,7 @@ func (a *auditor) confirmSnapshot(ctx context.Context, g *backup.Generation, sna
 	switch at := indexOf(g.Snapshots, snapshot); {
 	case snapshot.Size == 0:
 	case at < 0:
-		_, present, err = a.archive.Authentic(ctx, snapshot)
+		present, err = a.isListedLate(ctx, snapshot)
 	case g.Snapshots[at] == a.resized:
 		present = a.resizedIntact
 	case g.Snapshots[at].Size != snapshot.Size:

@@ -330,6 +330,62 @@ func TestInexactListingIsNotALoss(t *testing.T) {
 	}
 }
 
+// faultyIndex is a target that has objects that it does not list.
+type faultyIndex struct {
+	target.Target
+	hidden atomic.Value // the name of such an object
+	denies bool         // reading it is denied
+}
+
+func (f *faultyIndex) before(at target.Target) target.Target { f.Target = at; return f }
+
+func (f *faultyIndex) Walk(ctx context.Context, folder, after string, visit func(target.Object) error) error {
+	return f.Target.Walk(ctx, folder, after, func(o target.Object) error {
+		if f.hidden.Load() == folder+"/"+o.Name {
+			return nil
+		}
+		return visit(o)
+	})
+}
+
+func (f *faultyIndex) Open(ctx context.Context, name string) (io.ReadCloser, error) {
+	if f.denies && f.hidden.Load() == name {
+		return nil, target.ErrDenied
+	}
+	return f.Target.Open(ctx, name)
+}
+
+func TestObjectThatStaysUnlistedIsLost(t *testing.T) {
+	const beforeAudit, afterAudit = 30 * time.Second, 70 * time.Second
+	for name, c := range map[string]struct {
+		hiddenAt, repairedWithin time.Duration
+		isSnapshot, denies       bool
+	}{
+		"a segment that was listed":  {afterAudit, time.Minute, false, false},
+		"a snapshot that was listed": {afterAudit, time.Minute, true, false},
+		"a new segment":              {beforeAudit, 12 * time.Minute, false, false},
+		"a new snapshot":             {beforeAudit, 12 * time.Minute, true, false},
+		"a denied read":              {beforeAudit, time.Minute, false, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				index := &faultyIndex{denies: c.denies}
+				w := newRealisticDataDir(t).start(t).backUp(t.TempDir(), index.before, Options{})
+				w.write("value", c.hiddenAt)
+				g := backuptest.History(t, w.dir).Generations[0]
+				index.hidden.Store(g.Segments[3].Name())
+				if c.isSnapshot {
+					index.hidden.Store(g.Snapshots[0].Name())
+				}
+				advance(c.repairedWithin)
+				if losses, sent := w.logs.Count("LOST OBJECTS"), backuptest.CountSnapshots(w.dir); losses != 1 || sent != 2 {
+					t.Errorf("%d losses and %d snapshots, want 1 and 2", losses, sent)
+				}
+			})
+		})
+	}
+}
+
 // snapshotHook is a target that passes snapshots to a function instead of storing them.
 type snapshotHook struct {
 	target.Target

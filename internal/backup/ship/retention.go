@@ -186,7 +186,7 @@ func (p *pruner) collect() {
 	case result.err != nil:
 		p.metrics.failures.Inc()
 		p.log.Warn("cannot remove expired backup objects, so the backup keeps growing; "+
-			"grant permission to delete them, or set backup-keep-all=0 if something else removes them",
+			"if access is denied, grant permission to delete them, or set backup-keep-all=0 if something else removes them",
 			"error", result.err, "removed", result.removed)
 	case result.removed > 0:
 		p.log.Info("removed expired backup objects", "parts", result.removed)
@@ -207,8 +207,13 @@ func removeExpired(ctx context.Context, at backup.Archive, rule Retention) (remo
 	}
 	s := sweep{archive: at, rule: rule, batch: pruneBatch}
 	err = s.run(ctx)
+	if errors.Is(err, errListingsDisagree) { // A snapshot may have been uploaded meanwhile.
+		err = s.run(ctx)
+	}
 	return s.removed, err
 }
+
+var errListingsDisagree = errors.New("two listings of the target disagree")
 
 // sweep applies a retention rule without holding a whole listing, which may come in any order.
 //
@@ -244,7 +249,10 @@ func (s *sweep) run(ctx context.Context) (err error) {
 	}
 	var pending []backup.Object
 	visit := func(obj backup.Object) error {
-		if obj.Kind != backup.KindSnapshot && !s.outlined[obj] {
+		if obj.Kind == backup.KindSegment && len(s.outlines[s.position[obj.Generation]].Segments) == 0 {
+			return fmt.Errorf("%w about %s", errListingsDisagree, obj)
+		}
+		if !s.outlined[obj] {
 			pending = append(pending, obj)
 		}
 		if len(pending) < 2*s.batch {
@@ -258,11 +266,29 @@ func (s *sweep) run(ctx context.Context) (err error) {
 		return s.remove(ctx, older, s.outlined)
 	}
 	for _, g := range s.outlines {
-		if err := backup.Walk(ctx, s.archive, g.Name, "", visit); err != nil {
+		if err := s.walk(ctx, &g, visit); err != nil {
 			return err
 		}
 	}
 	return s.remove(ctx, pending, nil)
+}
+
+// walk visits a generation's objects other than its snapshots, and fails unless those are the ones in g. They are
+// listed last, so this also detects a listing that ends early.
+func (s *sweep) walk(ctx context.Context, g *backup.Generation, visit func(backup.Object) error) error {
+	listed := map[string]bool{}
+	err := backup.Walk(ctx, s.archive, g.Name, "", func(obj backup.Object) error {
+		if obj.Kind != backup.KindSnapshot {
+			return visit(obj)
+		}
+		listed[obj.Name()] = true
+		return nil
+	})
+	isUnlisted := func(obj backup.Object) bool { return !listed[obj.Name()] }
+	if err == nil && (len(listed) != len(g.Snapshots) || slices.ContainsFunc(g.Snapshots, isUnlisted)) {
+		return fmt.Errorf("%w about the snapshots of %s", errListingsDisagree, g.Name)
+	}
+	return err
 }
 
 // outline fills in a generation's snapshots, and the newest segments of each day between two snapshots.
@@ -277,7 +303,7 @@ func (s *sweep) outline(ctx context.Context, g *backup.Generation) (err error) {
 		day       time.Time
 	}
 	newest := map[period][]backup.Object{}
-	err = backup.Walk(ctx, s.archive, g.Name, "", func(obj backup.Object) error {
+	err = s.walk(ctx, g, func(obj backup.Object) error {
 		if obj.Kind == backup.KindSegment {
 			p := period{sort.Search(len(g.Snapshots), func(i int) bool { return g.Snapshots[i].Last > obj.First }), dayOf(obj)}
 			at, _ := slices.BinarySearchFunc(newest[p], obj, backup.Object.Compare)

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"maps"
+	"math/bits"
 	"math/rand/v2"
 	"os"
 	"path"
@@ -479,6 +480,31 @@ func TestPruningKeepsObjectsThatAreListedTwice(t *testing.T) {
 	for _, obj := range g.NewestFirst() {
 		if removed := at.removed[obj.Name()]; removed != slices.Contains(want, obj) {
 			t.Errorf("%s is removed: %t", obj, removed)
+		}
+	}
+}
+
+// emptyListings is a target some of whose listings are empty.
+type emptyListings struct {
+	target.Target
+	pattern int // has a bit for each further listing, which is set if that listing is empty
+}
+
+func (e *emptyListings) Walk(ctx context.Context, folder, after string, visit func(target.Object) error) error {
+	isEmpty := e.pattern&1 != 0
+	if e.pattern >>= 1; isEmpty {
+		return nil
+	}
+	return e.Target.Walk(ctx, folder, after, visit)
+}
+
+func TestEmptyListingsRemoveNothingThatIsRetained(t *testing.T) {
+	const listings = 6 // three of each generation
+	for pattern := range 1 << listings {
+		at := &emptyListings{newNameTarget(hourlyGeneration(2, 30, 60, 30), hourlyGeneration(1, 0, 30, 0)), pattern}
+		s := sweep{archive: backup.Archive{Target: at}, rule: Retention{All: 7}, batch: 5}
+		if err := s.run(t.Context()); s.removed > 0 || err == nil && bits.OnesCount(uint(pattern)) == 1 {
+			t.Errorf("listings %06b: %d objects were removed: %v", pattern, s.removed, err)
 		}
 	}
 }

@@ -17,8 +17,8 @@ import (
 
 const (
 	verifyTimeout = 6 * time.Hour
-	// maxListingPause ends the doubling pauses with which a verification waits for a listing to catch up.
-	maxListingPause = 10 * time.Minute
+	// maxListingLag is how long a target may take to list a new object.
+	maxListingLag = 10 * time.Minute
 	// maxVerifiedAge limits pruning: expired objects are removed only while the last verification
 	// is more recent than this.
 	maxVerifiedAge = 48 * time.Hour
@@ -180,7 +180,7 @@ func (d *destination) awaitListed(ctx context.Context, snapshot backup.Object, i
 		if indexOf(g.Snapshots, snapshot) >= 0 && g.Restores(index) {
 			return nil
 		}
-		if pause > maxListingPause {
+		if pause > maxListingLag {
 			return fmt.Errorf("the target does not list all objects from %s to entry %d", snapshot, index)
 		}
 		if err := clock.Sleep(ctx, pause); err != nil {

@@ -100,7 +100,8 @@ func (b *bucket) Walk(ctx context.Context, folder, after string, visit func(Obje
 			return stopped
 		case !sorted, !fromRequest(err):
 			return b.explain(ctx, err)
-		case options.StartAfter != "" && notImplemented(err):
+		// Some stores reject start-after only beside a continuation token.
+		case options.StartAfter != "" && (notImplemented(err) || errorResponse(err).StatusCode == http.StatusBadRequest):
 			serverFilters = false
 		default:
 			if err := retries.backOff(ctx, began, b.explain(ctx, err)); err != nil {

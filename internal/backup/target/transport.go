@@ -4,11 +4,13 @@ import (
 	"bytes"
 	"context"
 	"crypto/x509"
+	"encoding/xml"
 	"errors"
 	"fmt"
 	"io"
 	"net/http"
 	"os"
+	"strings"
 	"sync"
 	"time"
 
@@ -130,11 +132,24 @@ func (t stallTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	}
 	defer body.Close() //nolint:errcheck // the body was only read
 	whole, err := io.ReadAll(http.MaxBytesReader(nil, body, maxResponseBytes))
+	if err == nil && response.StatusCode == http.StatusOK && r.URL.Query().Has("list-type") {
+		err = checkListing(whole)
+	}
 	if err != nil {
 		return nil, err
 	}
 	response.Body = io.NopCloser(bytes.NewReader(whole))
 	return response, nil
+}
+
+// checkListing returns an error unless a response is a page of a listing. S3 can send an error with status 200, and
+// minio-go would take that for an empty last page.
+func checkListing(body []byte) error {
+	var root struct{ XMLName xml.Name }
+	if xml.Unmarshal(body, &root) != nil || !strings.HasPrefix(root.XMLName.Local, "List") { // The rest of the name varies.
+		return fmt.Errorf("the response is not a listing: %.200q", body)
+	}
+	return nil
 }
 
 // requestBody resets the stall timer on every read. After Close it no longer reads its source. If

@@ -242,3 +242,28 @@ func TestReadsContinueWithRenewedCredentials(t *testing.T) {
 		has(t, at, "0", noise(1000))
 	})
 }
+
+func TestListingIsCompleteDespiteBadPages(t *testing.T) {
+	page := func(text string) rule {
+		return times(1, http.MethodGet, func(w http.ResponseWriter, _ *http.Request, _ http.HandlerFunc) { io.WriteString(w, text) })
+	}
+	for name, r := range map[string]rule{
+		"an error with status 200": page("<Error><Code>InternalError</Code></Error>"),
+		"malformed XML":            page("<ListBucketResult><Contents>"),
+		"no start-after beside a token": rejecting(http.StatusBadRequest, "InvalidArgument", func(r *http.Request) bool {
+			return r.URL.Query().Has("start-after") && r.URL.Query().Has("continuation-token")
+		}),
+	} {
+		withStore(t, func(t *testing.T, s *store) {
+			for i := range 9 {
+				s.objects[fmt.Sprint("p/", i)] = noise(10)
+			}
+			s.follow(r)
+			visited := ""
+			err := s.bucket().Walk(t.Context(), "", "0", func(o Object) error { visited += o.Name; return nil })
+			if err != nil || visited != "12345678" {
+				t.Errorf("%s: %s, %v", name, visited, err)
+			}
+		})
+	}
+}
