@@ -100,9 +100,15 @@ func TestOnlyTheUnitsOwnTimeoutEndsTheWaitForQuorum(t *testing.T) {
 	unit("gateway", gateway+"1001", "")
 	unit("limited", gateway+"1002", "TimeoutSec=10")
 	unit("unreadable", gateway+"1103", "TimeoutStartSec=12\nUser=daemon")
-	h.run("chmod 600 /etc/systemd/system/unreadable.service; systemctl daemon-reload; systemctl start --no-block first gateway")
-	h.expectFailure(1, "timeout 100 systemctl start limited unreadable",
-		"limited.service failed because a timeout", "unreadable.service failed because a timeout")
+	const inNamespace = "ExecStart=\nExecStart=/usr/bin/unshare --cgroup /usr/bin/kvd " + gateway
+	unit("namespaced", "", inNamespace+"1004\nTimeoutStartSec=10")
+	unit("contained", "", inNamespace+"1005\nTimeoutStartSec=10\nInaccessiblePaths=/run/systemd/units")
+	unit("patient", "", inNamespace+"1006")
+	h.run("chmod 600 /etc/systemd/system/unreadable.service; systemctl daemon-reload; systemctl start --no-block first gateway patient")
+	const timedOut = ".service failed because a timeout"
+	h.expectFailure(1, "timeout 100 systemctl start limited unreadable namespaced contained",
+		"limited"+timedOut, "unreadable"+timedOut, "namespaced"+timedOut, "contained"+timedOut)
+	h.expect("systemctl is-active patient | xargs", "activating")
 	h.expect("systemctl is-active first gateway | xargs", "activating activating")
 	h.run("systemctl start second")
 	h.waitFor("systemctl is-active first gateway | xargs", "active active")

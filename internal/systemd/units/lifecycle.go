@@ -1,6 +1,7 @@
 package units
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"strings"
@@ -41,16 +42,17 @@ func ExtendDefaultTimeout(ctx context.Context, n systemd.Notifier) (stop func())
 	}
 }
 
-// setsStartTimeout reports whether the service in the given cgroups is known to set its start timeout.
+// setsStartTimeout reports whether the service in the given cgroups sets its start timeout. It assumes so if
+// the service cannot be identified, as in a container.
 // The unit files also show a timeout that equals the default, and systemd also knows the files that
 // this process cannot read.
 func setsStartTimeout(ctx context.Context, cgroups string) bool {
-	unit := serviceIn(cgroups)
+	unit := cmp.Or(serviceIn(cgroups), invokedService())
 	declared := Service{}.declared(unit)
 	manager := "--system"
 	switch {
 	case unit == "":
-		return false
+		return true
 	case strings.Contains(cgroups, "/user@"):
 		manager = "--user"
 	case declared["TimeoutStartSec"] != nil || declared["TimeoutSec"] != nil:

@@ -67,6 +67,19 @@ func serviceIn(cgroups string) string {
 	return ""
 }
 
+// invokedService returns the system service that has started this process, or "" if that is unknown. Unlike
+// serviceIn, it works in a cgroup namespace.
+func invokedService() string {
+	const prefix = "/run/systemd/units/invocation:"
+	links, _ := filepath.Glob(prefix + "*.service") // The pattern is valid.
+	for _, link := range links {
+		if id, err := os.Readlink(link); err == nil && id == os.Getenv("INVOCATION_ID") {
+			return strings.TrimPrefix(link, prefix)
+		}
+	}
+	return ""
+}
+
 // Name returns the name that operators type: "kvd" or "kvd@NAME".
 func (s Service) Name() string { return s.withInstance("kvd") }
 
