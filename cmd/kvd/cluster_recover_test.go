@@ -586,7 +586,8 @@ func TestOldHostJoinsClusterRestoredOnNewHost(t *testing.T) {
 func TestGrowingBackupStopsARecoveryButNotADrill(t *testing.T) {
 	t.Parallel()
 	one, two := newStaticPair(t)
-	url := "file://" + t.TempDir()
+	dir := t.TempDir()
+	url := "file://" + dir
 	for _, h := range []*testHost{one, two} {
 		h.addConfig(t, fmt.Sprintf("backup = [%q]\n", url))
 	}
@@ -596,14 +597,15 @@ func TestGrowingBackupStopsARecoveryButNotADrill(t *testing.T) {
 	testkit.Must(t, os.WriteFile(one.file, []byte(hidden), 0o600))
 	leader := one.start(t)
 	leader.awaitLine(t, "ready to serve client requests")
-	upload := func(key string) {
+	upload := func(key string) int64 {
 		revision := testkit.Value(one.client(t).Put(boundedContext(t), key, "hello"))(t).Header.Revision
 		testkit.Eventually(t, "the backup has the put", func() bool {
 			h, err := backup.OpenWithKeyFile(t.Context(), url, "")
 			return err == nil && restore.LatestRevision(h) == revision
 		})
+		return revision
 	}
-	upload("early")
+	early := upload("early")
 	drill := newServiceHost(t, "drill")
 	drill.addConfig(t, "backup = []\n")
 	wantExit(t, drill.operatorCommand(t, "recover", "--yes", "--from="+url), 0)
@@ -635,6 +637,29 @@ func TestGrowingBackupStopsARecoveryButNotADrill(t *testing.T) {
 	if !regexp.MustCompile("has changed since the plan|still growing").MatchString(p.output.String()) {
 		t.Errorf("the restore has failed for another reason:\n%s", p.output.String())
 	}
+
+	// A point in time needs no "backup = []", and the copy leaves the source's backup alone.
+	staging := newServiceHost(t, "staging")
+	waiting = staging.operatorCommand(t, "recover", "--from="+url, fmt.Sprint("--revision=", early))
+	keyboard, waiting.Stdin = testkit.Terminal(t, 0)
+	p = launch(t, waiting)
+	p.awaitLine(t, "are lost")
+	upload("meanwhile")
+	testkit.Value(keyboard.WriteString("yes\n"))(t)
+	p.wantStatus(t, 0, "Restored cluster")
+	own := regexp.MustCompile(`file://\S+-restored-\w+`).FindString(p.outputText())
+	testkit.Eventually(t, "the copy has its own backup", func() bool {
+		h, err := backup.OpenWithKeyFile(t.Context(), own, "")
+		return err == nil && restore.LatestRevision(h) > early
+	})
+	upload("afterward")
+	if h := testkit.Value(backup.OpenWithKeyFile(t.Context(), url, ""))(t); h.Cluster != one.clusterID(t) || len(h.Generations) != 1 {
+		t.Errorf("the source belongs to cluster %s, and has %d generations", h.Cluster, len(h.Generations))
+	}
+
+	leader.stop(t)
+	testkit.Must(t, os.RemoveAll(dir))
+	byName.mustRunCluster(t, "has already restored", "recover", "--from="+url, generation)
 }
 
 func TestJoinDoesNotAdoptBackupTargetOfAnotherCluster(t *testing.T) {
@@ -894,6 +919,19 @@ func (h *testHost) restore(t *testing.T, file string) *process {
 	return p
 }
 
+// createFromSnapshot restores a snapshot on a host without cluster settings, and turns the member into a cluster.
+func (h *testHost) createFromSnapshot(t *testing.T, file string) {
+	t.Helper()
+	settings := testkit.Read(t, h.file)
+	local := fmt.Sprintf("listen-client-urls = \"http://127.0.0.1:%s\"\nadvertise-client-urls = \"http://127.0.0.1:%[1]s\"\nlisten-peer-urls = \"http://127.0.0.1:%s\"\n", h.userPort, h.peerPort)
+	testkit.Must(t, os.WriteFile(h.file, []byte(settings+local), 0o600))
+	alone := h.restore(t, file)
+	testkit.Must(t, os.WriteFile(h.file, []byte(settings), 0o600))
+	h.mustRunCluster(t, startManually, "create")
+	alone.stop(t)
+	h.start(t).awaitLine(t, "ready to serve client requests")
+}
+
 // join adds the host to the cluster as a voting member.
 func (h *testHost) join(t *testing.T, token string) *process {
 	t.Helper()
@@ -943,14 +981,7 @@ func TestLostClusterIsRebuiltWithRestoreCreateAndJoin(t *testing.T) {
 
 	other := newTestHost(t, "other")
 	other.address = "127.0.0.2" // By default, a member listens only on localhost.
-	settings := testkit.Read(t, other.file)
-	local := fmt.Sprintf("listen-client-urls = \"http://127.0.0.1:%s\"\nadvertise-client-urls = \"http://127.0.0.1:%[1]s\"\nlisten-peer-urls = \"http://127.0.0.1:%s\"\n", other.userPort, other.peerPort)
-	testkit.Must(t, os.WriteFile(other.file, []byte(settings+local), 0o600))
-	alone := other.restore(t, file)
-	testkit.Must(t, os.WriteFile(other.file, []byte(settings), 0o600))
-	other.mustRunCluster(t, startManually, "create")
-	alone.stop(t)
-	other.start(t).awaitLine(t, "ready to serve client requests")
+	other.createFromSnapshot(t, file)
 	other.token(t)
 	other.wantGreeting(t)
 }

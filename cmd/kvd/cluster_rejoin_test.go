@@ -304,3 +304,14 @@ func TestJoinRecognizesARestoredCluster(t *testing.T) {
 		})
 	}
 }
+
+func TestJoinRecognizesAManualRestoreOnAReinstalledHost(t *testing.T) {
+	t.Parallel()
+	one, two := newPair(t)
+	file := one.snapshot(t)
+	two.service(t, "stop")
+	one.reinstall(t)
+	one.createFromSnapshot(t, file)
+	wantExit(t, two.operatorCommand(t, "join", one.token(t), "--yes"), 0, "from before a recovery or restore", isMember)
+	two.wantGreeting(t)
+}

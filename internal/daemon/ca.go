@@ -190,6 +190,7 @@ func (c *builtinCA) peerHandler(mux *http.ServeMux) http.Handler {
 // renewal of all members' certificates, which is active while this member is a signer.
 func (c *builtinCA) start(s *services, registry prometheus.Registerer, rejoins *autorejoin.Helper, locator *peer.Locator) {
 	joins := pki.NewJoinServer(c.keyring, c.tokens, c.cluster, c.logger)
+	joins.Restored = c.cluster.origin.HasData()
 	if rejoins != nil {
 		joins.Rejoins = rejoins.ServeCredential
 	}
@@ -246,6 +247,7 @@ type caCluster struct {
 	replica *replica.Replica
 	api     *api.Server
 	config  *config.Config
+	origin  member.Position
 }
 
 // Members implements pki.Cluster.

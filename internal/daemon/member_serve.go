@@ -78,7 +78,7 @@ func (m *memberRole) connect() (err error) {
 		RestoreVersion: func(ctx context.Context) error { return m.maintenance.RestoreVersion(ctx) },
 	})
 	m.cluster.pilot.Changer = m.api.Membership()
-	forCA := caCluster{m.api.Membership(), m.cluster.surveyor, m.replica, m.api, m.config}
+	forCA := caCluster{m.api.Membership(), m.cluster.surveyor, m.replica, m.api, m.config, m.opened.Origin}
 	m.certificates.connect(m.opened.ID, forCA, m.transport.Client())
 	m.restarts = m.newCoordinator()
 	m.splitBrain = newSplitBrainWatch(m)

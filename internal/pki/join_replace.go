@@ -37,6 +37,8 @@ type Preview struct {
 	Vacancy bool `json:"vacancy,omitempty"`
 	// Members is the member list. kvd up to 1.11 does not send it.
 	Members []member.Member `json:"members,omitempty"`
+	// Restored is true if the cluster began with the data of a snapshot or backup. Older members do not send it.
+	Restored bool `json:"restored,omitempty"`
 	// Obstacle is the reason why the host cannot join as a new member, with the remedy.
 	Obstacle string `json:"obstacle,omitempty"`
 }
@@ -60,6 +62,7 @@ func (s *JoinServer) preview(ctx context.Context, k *keys, record *TokenRecord, 
 		MemberState: memberStateOf(host.memberID, c),
 		Cluster:     PeersOf(all, 0, ""),
 		Members:     all,
+		Restored:    s.Restored,
 		Vacancy:     c.Vacancy().Awaits(host.Name),
 	}
 	var old survey.Member

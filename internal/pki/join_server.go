@@ -53,6 +53,8 @@ type Cluster interface {
 type JoinServer struct {
 	// Rejoins serves hosts with a RejoinCredential. It may be nil, and must be set before Serve.
 	Rejoins RejoinHandler
+	// Restored is the value of Preview.Restored. It must be set before Serve.
+	Restored bool
 
 	keyring *Keyring
 	tokens  *TokenStore

@@ -153,7 +153,8 @@ func (j *join) observeOldCluster(ctx context.Context, known []member.Member) {
 	f.host.SharesHost = slices.ContainsFunc(known, j.createdToken)
 	switch state := hoststate.Of(f.host); {
 	case state == hoststate.Unknown:
-		f.host.Continues = j.hasRemovedAny(ctx, known) || j.hasKeptClientsCA(ctx, known) || j.probe(ctx, next).Any(wasRestored)
+		f.host.Continues = f.preview.Restored || j.hasRemovedAny(ctx, known) || j.hasKeptClientsCA(ctx, known) ||
+			j.probe(ctx, next).Any(wasRestored)
 	case state == hoststate.Former && !f.host.SharesHost:
 		f.host.IsInUse = j.mayHaveQuorum(ctx, known, next)
 	}

@@ -166,7 +166,7 @@ func remoteMembers(all []member.Member) []member.Member {
 }
 
 // replacesSource reports whether the restored cluster takes the place of the source's cluster. A drill and a staging
-// copy do not: their host is no member of that cluster, and does not continue its backup.
+// copy do not: their host is no member of that cluster, and either restores a point in time or does not continue the backup.
 func (r *restoration) replacesSource(l localState) bool {
 	stem, _ := splitTarget(r.source.Target)
 	continuesBackup := slices.ContainsFunc(r.config.Backup.Targets, func(own string) bool {
@@ -174,7 +174,8 @@ func (r *restoration) replacesSource(l localState) bool {
 		return its == stem
 	})
 	adoptsBackup := r.fresh && !r.config.Given(backupOption)
-	return l.cluster.String() == r.fetched.Cluster || continuesBackup || adoptsBackup
+	isLatest := r.fetched.LatestRevision != 0
+	return l.cluster.String() == r.fetched.Cluster || isLatest && (continuesBackup || adoptsBackup)
 }
 
 // checkSourceUnchanged returns an error if a repeated command asks for the latest state of a backup that has
@@ -184,8 +185,9 @@ func (r *restoration) checkSourceUnchanged(ctx context.Context) error {
 		return nil
 	}
 	history, err := backup.OpenWithKeyFile(ctx, r.source.Target, r.source.KeyFile)
-	if err != nil {
-		return fmt.Errorf("the backup may have newer writes, but cannot be read (%w)", err)
+	if err != nil || len(history.Generations) == 0 {
+		r.Printf("Warning: the source cannot be checked for newer writes: %v.", cmp.Or(err, backup.ErrNoBackup))
+		return ctx.Err()
 	}
 	if history.Cluster == r.source.Replace.String() { // The first run has discarded that cluster's later writes.
 		return nil
