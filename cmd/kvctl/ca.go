@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -149,7 +150,8 @@ rotation does not wait: clients with old files and members that are down lose ac
 Only --now asks for confirmation, which it reads from standard input. Reply "new" to start
 a rotation that invalidates all client certificates. Reply "yes" to end a rotation although
 a client that may be connected has no new certificate or, at a terminal, although a client
-is connected with an old one.`,
+is connected with an old one. Without a terminal and without a reply, the command proceeds,
+unless a rotation has ended automatically within the last hour.`,
 		Example: `  kvctl cluster rotate
   kvctl cluster rotate --status
   kvctl cluster rotate --now`,
@@ -219,14 +221,23 @@ func confirmRotation(ctx context.Context, s *session, plan adminclient.RotationP
 		action = "This command starts a NEW rotation and ends it immediately, which invalidates all client certificates."
 	}
 	s.warnf("%s\n%s%s\n\n", describeState(plan.State), action, cutOff)
-	switch {
-	case !plan.Ask:
+	if !plan.Ask {
+		return nil
+	}
+	prompt := `To start a new rotation, type "new": `
+	if plan.State.InProgress() {
+		prompt = "Continue? [y/N] "
+	}
+	switch reply, hasReplied := readReply(ctx, s, prompt); {
+	case ctx.Err() != nil:
+		return ctx.Err()
+	case !hasReplied && !plan.State.JustEnded: // Otherwise the script probably meant to end that rotation.
 	case plan.State.InProgress():
-		if !cli.IsYes(readReply(ctx, s, "Continue? [y/N] ")) {
+		if !cli.IsYes(reply) {
 			return cli.Failf(cli.ExitError, "canceled; the old CA is still trusted; "+
 				"to cut off these clients, run: echo yes | kvctl cluster rotate --now")
 		}
-	case readReply(ctx, s, `To start a new rotation, type "new": `) != "new":
+	case reply != "new":
 		return cli.Failf(cli.ExitError, "canceled; there is no rotation to end, and no key was replaced; "+
 			"to replace the keys and cut off all clients, run: echo new | kvctl cluster rotate --now")
 	}
@@ -236,32 +247,40 @@ func confirmRotation(ctx context.Context, s *session, plan adminclient.RotationP
 // pipedReplyTimeout limits the wait for a reply from a pipe, which ssh and job runners leave open.
 const pipedReplyTimeout = 10 * time.Second
 
-// readReply prints a prompt and returns a line of standard input, or "" if there is none.
-func readReply(ctx context.Context, s *session, prompt string) (reply string) {
-	s.warnf("%s", prompt)
+// readReply returns the reply to a prompt. Without a terminal, standard input may be the rest of the calling script.
+// It then stays unread, and its next line is a reply only if it is one of the expected words.
+func readReply(ctx context.Context, s *session, prompt string) (reply string, hasReplied bool) {
+	in := terminal.Peek(s.in)
+	timeout := time.After(pipedReplyTimeout)
+	isTerminal := terminal.IsTerminal(s.in)
+	if isTerminal {
+		in = s.in
+		timeout = nil
+		s.warnf("%s", prompt)
+	}
 	replies := make(chan string, 1)
 	go func() { // A read cannot be canceled. If it is abandoned, it ends with the process.
-		line, _ := bufio.NewReader(s.in).ReadString('\n') // a read error counts as "no"
+		line, _ := bufio.NewReader(in).ReadString('\n') // a read error counts as an empty line
 		replies <- line
 	}()
-	var timeout <-chan time.Time
-	if !terminal.IsTerminal(s.in) {
-		timeout = time.After(pipedReplyTimeout)
-	}
 	select {
 	case reply = <-replies:
 	case <-timeout:
 	case <-ctx.Done():
 	}
-	if reply == "" || !s.isInteractive() {
+	if isTerminal && reply == "" {
 		s.warnf("\n")
 	}
-	return strings.TrimSpace(reply)
+	reply = strings.TrimSpace(reply)
+	return reply, isTerminal || cli.IsYes(reply) || slices.Contains([]string{"n", "no", "new"}, strings.ToLower(reply))
 }
 
 func describeState(r adminclient.Rotation) string {
 	if r.InProgress() {
 		return "A CA rotation is in progress." + describeKeyAge(r)
+	}
+	if r.JustEnded {
+		return "No CA rotation is in progress. The last one has just ended automatically." + describeKeyAge(r)
 	}
 	return "No CA rotation is in progress." + describeKeyAge(r)
 }

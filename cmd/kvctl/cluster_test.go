@@ -64,7 +64,8 @@ func TestJoinTokenCommandsUseTheLocalSocket(t *testing.T) {
 		{[]string{"rotate"}, 200, `{"step":"replacing","unknown":["member two is silent"]}`, 0, "are unknown:\n\n  member two is silent\n", "POST "},
 		{[]string{"rotate"}, 200, `{"step":"replacing","programs":["gone"]}`, 0, "kvctl cluster revoke USER", looked},
 		{[]string{"rotate"}, 200, `{"step":"replacing","programs":["app"]}`, 0, "No new key was created", looked},
-		{[]string{"rotate", "--now"}, 200, `{"ca":"1","programs":["app"]}`, cli.ExitError, "new certificates:\n\n  app\n", "GET "},
+		{[]string{"rotate", "--now"}, 200, `{"ca":"1","programs":["app"]}`, 0, "new certificates:\n\n  app\n", `POST /kvd/cluster/rotation {"begin":true}`},
+		{[]string{"rotate", "--now"}, 200, `{"ca":"1","programs":["app"],"just-ended":true}`, cli.ExitError, "no rotation to end", "GET "},
 		{[]string{"rotate", "--status"}, 200, `{"created":"2026-01-15T03:04:05Z"}`, 0, "No CA rotation is in progress. The newest CA keys date from 2026-01-1", looked},
 		{[]string{"rotate", "--status"}, 200, `{"step":"introducing","waiting":"member two"}`, 0, "waiting:\n\n  member two\n", looked},
 		{[]string{"rotate", "--status", "--now"}, 200, "", cli.ExitBadArgs, "cannot be combined", ""},
@@ -92,13 +93,21 @@ func TestApprovalToEndARotationStartsNone(t *testing.T) {
 		{"", "yes\n", false},
 		{"", "new\n", true},
 		{"replacing", "new\n", false},
-		{"", "", false}, // The input stays open, as under ssh.
+		{"replacing", "no\n", false},
+		{"replacing", "", true}, // The input stays open, as under ssh.
+		{"", "", true},
+		{"", "kvctl client-certificate app\n", true},
+		{"just ended", "", false},
+		{"just ended", "new\n", true},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			open, w := io.Pipe()
 			defer w.Close()
 			s := &session{program: &program{in: io.MultiReader(strings.NewReader(c.input), open), errs: io.Discard}}
 			plan := adminclient.RotationPlan{State: adminclient.Rotation{Step: c.step}, Ask: true}
+			if c.step == "just ended" {
+				plan.State = adminclient.Rotation{JustEnded: true}
+			}
 			if err := confirmRotation(t.Context(), s, plan, true); (err == nil) != c.approved {
 				t.Errorf("%+v: %v", c, err)
 			}

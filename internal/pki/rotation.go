@@ -79,6 +79,8 @@ type Rotation struct {
 	Started bool `json:"started,omitempty"`
 	// Finishing means that the signer has taken the last step, but reachable members may still trust the old CA.
 	Finishing bool `json:"finishing,omitempty"`
+	// JustEnded means that a rotation that waited for clients has ended automatically within the last hour.
+	JustEnded bool `json:"just-ended,omitempty"`
 }
 
 // Rotate starts a CA rotation, unless one is already in progress, and reports whether it did.
@@ -93,6 +95,7 @@ func (a *CA) Rotate() (started bool, err error) {
 		}
 		k.step = TrustNew
 		k.generation++
+		k.autoEnded = time.Time{}
 		for name, all := range k.byPurpose() {
 			next, err := newCACert(name, a.now(), *all)
 			if err == nil {
@@ -231,6 +234,9 @@ func (a *CA) dropOldCA(extent dropExtent) error {
 			k.clients = k.clients.fromActive()[:1]
 			k.step = Idle
 			a.finishing = true
+		}
+		if extent == forClients {
+			k.autoEnded = a.now()
 		}
 		if extent == entirely {
 			k.dropCrossSignature()
@@ -380,6 +386,7 @@ func (a *CA) rotation(survey func() usage) (Rotation, error) {
 	a.mu.Unlock()
 	r.CA = k.newestForMembers().id()
 	r.Created = k.created()
+	r.JustEnded = a.now().Sub(k.autoEnded).Abs() < time.Hour
 	if r.Step != SignNew {
 		return r, nil
 	}

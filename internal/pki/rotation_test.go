@@ -260,6 +260,28 @@ func TestOldTrustBundleWorksAfterRotationUnlessForced(t *testing.T) {
 	}
 }
 
+func TestAutomaticEndOfARotationIsReportedForAnHour(t *testing.T) {
+	for _, forced := range []bool{false, true} {
+		f, a, _ := newReissuedFleet(t)
+		if forced {
+			testkit.Must(t, a.ForceStep())
+		}
+		f.passes(a, 3)
+		restarted := f.open()
+		if r := testkit.Value(restarted.rotation(noClients))(t); r.Step != Idle || r.JustEnded == forced {
+			t.Errorf("forced %v: %+v", forced, r)
+		}
+		older := *a.current()
+		if older.autoEnded = (time.Time{}); older.version() != a.current().version() {
+			t.Error("an older signer would compute another version of the keys")
+		}
+		f.now = f.now.Add(time.Hour)
+		if testkit.Value(restarted.rotation(noClients))(t).JustEnded {
+			t.Errorf("forced %v: the end is still reported", forced)
+		}
+	}
+}
+
 func TestTruncatedUsageReportKeepsUsesOfOldCA(t *testing.T) {
 	f, a, old := newReissuedFleet(t)
 	fresh := certIn(t, f.signClient(a, "busy", time.Hour).Certificate)

@@ -26,6 +26,7 @@ type Rotation struct {
 	Created   time.Time `json:"created"`
 	Started   bool      `json:"started"`
 	Finishing bool      `json:"finishing"`
+	JustEnded bool      `json:"just-ended"`
 }
 
 // Dependents are the users and clients that need the CA that a rotation drops.
@@ -83,7 +84,7 @@ type RotateOptions struct {
 type RotationPlan struct {
 	State  Rotation
 	CutOff Dependents // empty unless the rotation is forced
-	Ask    bool       // the plan needs an explicit approval
+	Ask    bool       // the operator may want to decline the plan
 }
 
 // rotationFacts is what Client.Rotate observes.
