@@ -220,6 +220,10 @@ func TestAnEmptySelectionIsNotASuccess(t *testing.T) {
 	s.want(`kvctl diff file:consul.json prod/cfg/`, 2, `no key in the file has the prefix "prod/cfg/"; its first key is "cfg/host"`)
 	s.want(`kvctl diff /cfg/ file:consul.json`, 2, `no key in the file has the prefix "/cfg/"`)
 	s.want(`kvctl diff old.jsonl new.jsonl`, 2, `nothing to compare`)
+	for _, sides := range []string{"old.yaml new.yaml", "typo/ typo/ --rev=1", "prefix:empty/ typo/"} {
+		s.want(`kvctl diff `+sides, 2, `nothing to compare`)
+	}
+	s.want(`kvctl diff prefix:empty/ prefix:other/ && kvctl export empty/ | kvctl diff file:- other/`, 0, ``)
 	s.want(`kvctl diff file:consul.json:cfg/ prod/cfg/`, 1, `^- cfg/host\n$`)
 	s.want(`kvctl export prod/ >empty.jsonl`, 0, `the export is empty`)
 	s.want(`kvctl import consul.json --prefix prod/`, 3, `no key has the prefix "prod/"`)
