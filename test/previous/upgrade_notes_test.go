@@ -1,7 +1,11 @@
 package previous
 
 import (
+	"context"
 	"crypto/x509"
+	"errors"
+	"os"
+	"regexp"
 	"slices"
 	"strings"
 	"syscall"
@@ -26,6 +30,22 @@ func upgradeNotes() []upgradeNote {
 			begins: "A running member keeps its peer certificate", release: "1.12.0", script: renewWithoutClientUsage,
 			wrong: "the other member rejects the certificate", right: "the other member serves",
 		},
+		{
+			begins: "A reload between a new peer certificate and its CA", release: "1.12.0", script: renewFromAnotherCA,
+			wrong: "the other member rejects the certificate", right: "the other member serves",
+		},
+		{
+			begins: "A member that has not caught up", release: "1.12.0", script: readBesideAnIsolatedMember,
+			wrong: "old value", right: "new value",
+		},
+		{
+			begins: "After a recovery, the old members exit", release: "1.12.0", script: reconnectOldMembers,
+			wrong: "they accept writes", right: "they exit",
+		},
+		{
+			begins: "`kvctl diff` fails if both sides are empty", release: "1.11.3", script: compareMissingFiles,
+			wrong: "they are equal", right: "nothing to compare",
+		},
 	}
 }
 
@@ -33,15 +53,10 @@ func upgradeNotes() []upgradeNote {
 const lastUntestedRelease = "1.12.1"
 
 var untestedNotes = []string{
-	"A member that has not caught up",
 	"A leader with a slow disk",
-	"While no quorum can write",
 	"A script that forces a new CA rotation",
-	"Two voters that are left",
-	"After a recovery, the old members exit",
 	"An interruption or a failed start",
 	"Reload the alerting rules",
-	"After a manual `snapshot restore`",
 	"If you have copied the manual's",
 }
 
@@ -85,9 +100,23 @@ func TestEachNewUpgradeNoteHasAScript(t *testing.T) {
 	}
 }
 
-// renewWithoutClientUsage gives one of two members a peer certificate that is valid only for servers, and then
-// restarts the other member, so that they need new connections.
-func renewWithoutClientUsage(t *testing.T, kvd, _ oracle.Binary) (result string) {
+func renewWithoutClientUsage(t *testing.T, kvd, _ oracle.Binary) string {
+	return renew(t, kvd, "incompatible key usage", func(ca *testkit.CA, name string) {
+		ca.Issue(name, testkit.Usage(x509.ExtKeyUsageServerAuth))
+	})
+}
+
+// The member cannot know whether the operator will distribute the new CA before the next connection.
+func renewFromAnotherCA(t *testing.T, kvd, _ oracle.Binary) string {
+	return renew(t, kvd, "unknown authority", func(ca *testkit.CA, name string) {
+		own, foreign := ca.Issue(name), testkit.NewCA(t).Issue(name)
+		testkit.Must(t, errors.Join(os.Rename(foreign.CertFile, own.CertFile), os.Rename(foreign.KeyFile, own.KeyFile)))
+	})
+}
+
+// renew gives one of two members a peer certificate that has a defect, and then restarts the other member, so that
+// they need new connections.
+func renew(t *testing.T, kvd oracle.Binary, defect string, issue func(ca *testkit.CA, name string)) (result string) {
 	ca := testkit.NewCA(t)
 	c := oracle.StartCluster(t, []oracle.Binary{kvd}, oracle.ClusterOptions{Size: 2, Member: func(_ int, o *oracle.Options) {
 		cert := ca.Issue(o.Name)
@@ -96,17 +125,17 @@ func renewWithoutClientUsage(t *testing.T, kvd, _ oracle.Binary) (result string)
 			"--peer-cert-file="+cert.CertFile, "--peer-key-file="+cert.KeyFile)
 	}})
 	renewed, other := c.Members[0], c.Members[1]
-	ca.Issue(renewed.Name, testkit.Usage(x509.ExtKeyUsageServerAuth))
+	issue(ca, renewed.Name)
 	testkit.Must(t, renewed.Signal(syscall.SIGHUP))
 	testkit.Eventually(t, "the member loads or rejects the certificate", func() bool {
-		return strings.Contains(renewed.Log(), "files of peer TLS are in service") || strings.Contains(renewed.Log(), "clientAuth")
+		return strings.Contains(renewed.Log(), "files of peer TLS are in service") || strings.Contains(renewed.Log(), defect)
 	})
 
 	other.Kill()
 	other.Relaunch()
 	testkit.Eventually(t, "the other member accepts or rejects a connection", func() bool {
 		switch log := other.Log(); {
-		case strings.Contains(log, "incompatible key usage"):
+		case strings.Contains(log, defect):
 			result = "the other member rejects the certificate"
 		case strings.Count(log, "ready to serve client requests") > 1:
 			result = "the other member serves"
@@ -114,4 +143,79 @@ func renewWithoutClientUsage(t *testing.T, kvd, _ oracle.Binary) (result string)
 		return result != ""
 	})
 	return result
+}
+
+// pythonRead prints the response to a serializable read of the key "k" from the gRPC target in its argument.
+const pythonRead = `import grpc, sys
+call = grpc.insecure_channel(sys.argv[1], [("grpc.enable_http_proxy", 0)]).unary_unary("/etcdserverpb.KV/Range")
+print(call(b"\x0a\x01k\x38\x01", timeout=100, wait_for_ready=True))`
+
+// readBesideAnIsolatedMember reads with a Python client whose first endpoint has restarted without reaching its peers.
+func readBesideAnIsolatedMember(t *testing.T, kvd, _ oracle.Binary) string {
+	socket := oracle.NewHost(t, "isolated").Socket()
+	c := oracle.StartCluster(t, []oracle.Binary{kvd}, oracle.ClusterOptions{Net: oracle.NewNetworkOf(t, 4), Member: func(i int, o *oracle.Options) {
+		if i == 0 {
+			o.Args = append(o.Args, "--local-socket="+socket)
+		}
+	}})
+	read := func(target string) string {
+		args := append(c.Net.Hosts[3].Enter(), "/usr/bin/python3", "-c", pythonRead, target)
+		return regexp.MustCompile(`(old|new) value`).FindString(testkit.Output(t, args[0], args[1:]...))
+	}
+	put(t, c, 0, "old value")
+	c.Members[0].Stop()
+	put(t, c, 1, "new value")
+	c.Net.Split([]int{0}, []int{1, 2})
+	c.Members[0].Relaunch()
+	if got := read("unix://" + socket); got != "old value" { // This is the note's remedy.
+		t.Errorf("the local socket returns %q", got)
+	}
+	return read("ipv4:" + c.Members[0].Address() + "," + c.Members[1].Address())
+}
+
+func put(t *testing.T, c *oracle.Cluster, member int, value string) {
+	client := c.Client(t, member)
+	testkit.Retry(t, "a put", func(ctx context.Context) error {
+		_, err := client.Put(ctx, "k", value)
+		return err
+	})
+}
+
+// reconnectOldMembers recovers one member while two are down. Those start again before they can reach it.
+func reconnectOldMembers(t *testing.T, kvd, _ oracle.Binary) (result string) {
+	c := oracle.StartCluster(t, []oracle.Binary{kvd}, oracle.ClusterOptions{Net: oracle.NewNetworkOf(t, 3), Args: []string{"--log-level=debug"}})
+	c.Kill(0, 1, 2)
+	c.Net.Split([]int{0}, []int{1, 2})
+	c.Members[0].Args = append(c.Members[0].Args, "--force-new-cluster")
+	one, two := c.Members[1], c.Members[2]
+	oneBegin, twoBegin := len(one.Log()), len(two.Log())
+	bothHaveLogged := func(text string) bool {
+		return strings.Contains(one.Log()[oneBegin:], text) && strings.Contains(two.Log()[twoBegin:], text)
+	}
+	c.Members[0].Relaunch()
+	put(t, c, 0, "recovered")
+	one.Relaunch()
+	two.Relaunch()
+	testkit.Eventually(t, "the old members have a lasting quorum", func() bool { return bothHaveLogged("has kept its quorum") })
+	c.Net.Heal()
+	testkit.Eventually(t, "the old members learn of the recovery", func() bool {
+		switch {
+		case !one.Running() && !two.Running():
+			result = "they exit"
+		case bothHaveLogged("has split the cluster"):
+			put(t, c, 1, "lost")
+			result = "they accept writes"
+		}
+		return result != ""
+	})
+	return result
+}
+
+func compareMissingFiles(t *testing.T, kvd, kvctl oracle.Binary) string {
+	m := oracle.Start(t, kvd, oracle.Options{})
+	output, err := kvctl.Run(t, "--endpoints="+m.ClientURL, "diff", "before.yaml", "after.yaml")
+	if err == nil {
+		return "they are equal"
+	}
+	return regexp.MustCompile("nothing to compare").FindString(output)
 }
