@@ -409,6 +409,27 @@ func faultAt(t *testing.T, steps []call, n int, rng *rand.Rand) error {
 	return nil
 }
 
+func TestOpenToleratesAFullDiskButNoIOErrorWhilePreallocating(t *testing.T) {
+	for fault, want := range map[error]error{syscall.ENOSPC: nil, syscall.EIO: syscall.EIO} {
+		m, o := inMemory(4096)
+		testkit.Must(t, testkit.Value(Create("/wal", testID, o))(t).Close())
+		m.Fault = func(_ int, op *memfs.Op) error {
+			if op.Kind == memfs.Allocate {
+				return fault
+			}
+			return nil
+		}
+		o.SegmentBytes *= 2
+		l, err := Open("/wal", o)
+		if !errors.Is(err, want) {
+			t.Errorf("after %v: %v", fault, err)
+		}
+		if err == nil {
+			l.Close()
+		}
+	}
+}
+
 // TestAppendAfterDiskWasFull covers a disk that is full when the next segment is preallocated, and
 // has free space again when the segment is needed.
 func TestAppendAfterDiskWasFull(t *testing.T) {

@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"syscall"
 
 	"kvd/internal/storage/entries"
 )
@@ -268,8 +269,10 @@ func (r *recovery) repair() error {
 		t.size = t.end
 	}
 	if t.size < r.SegmentBytes {
-		if err := last.file.Allocate(r.SegmentBytes); err != nil {
-			// Writes extend the file if it has not been allocated.
+		switch err := last.file.Allocate(r.SegmentBytes); {
+		case errors.Is(err, syscall.EIO):
+			return fmt.Errorf("preallocate %s: %w", last.path, err)
+		case err != nil: // Writes extend the file if it has not been allocated.
 			r.Logger.Warn("cannot preallocate space for the WAL", "file", last.path, "error", err)
 		}
 	}
