@@ -657,6 +657,19 @@ func TestGrowingBackupStopsARecoveryButNotADrill(t *testing.T) {
 		t.Errorf("the source belongs to cluster %s, and has %d generations", h.Cluster, len(h.Generations))
 	}
 
+	// A host with a member's peer URL is not new, even without its data.
+	wiped := newTestHost(t, "wiped")
+	wiped.addConfig(t, fmt.Sprintf("backup = [%q]\ninitial-advertise-peer-urls = %q\nlisten-peer-urls = %[2]q\n", url, "http://"+one.peerAddress()))
+	waiting = command(t, nil, "cluster", "recover", "--no-start", "--config-file="+wiped.file, "--from="+url, fmt.Sprint("--revision=", early))
+	keyboard, waiting.Stdin = testkit.Terminal(t, 0)
+	p = launch(t, waiting)
+	testkit.Eventually(t, "the command has read the backup", func() bool {
+		return regexp.MustCompile("Checking whether|are lost").MatchString(p.output.String())
+	})
+	upload("last")
+	testkit.Value(keyboard.WriteString("yes\n"))(t)
+	p.wantStatus(t, 1, "nothing was")
+
 	leader.stop(t)
 	testkit.Must(t, os.RemoveAll(dir))
 	byName.mustRunCluster(t, "has already restored", "recover", "--from="+url, generation)

@@ -16,6 +16,7 @@ import (
 	"kvd/internal/base/clock"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/cluster/survey"
+	"kvd/internal/config"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/offline"
@@ -152,7 +153,7 @@ func (r *restoration) observeOldCluster(ctx context.Context, l localState, inSou
 		f.newestData = r.findNewestData(ctx, f)
 	}
 	shutsSourceDown := f.removesOthers() && l.cluster.String() == r.fetched.Cluster
-	if !shutsSourceDown && r.replacesSource(l) {
+	if !shutsSourceDown && r.replacesSource(l, inSource) {
 		f.backups = r.watchBackups(ctx, l, []string{r.source.Target}, r.source.KeyFile, r.fetched.Cluster)
 	}
 	return f
@@ -167,15 +168,17 @@ func remoteMembers(all []member.Member) []member.Member {
 
 // replacesSource reports whether the restored cluster takes the place of the source's cluster. A drill and a staging
 // copy do not: their host is no member of that cluster, and either restores a point in time or does not continue the backup.
-func (r *restoration) replacesSource(l localState) bool {
+func (r *restoration) replacesSource(l localState, inSource []member.Member) bool {
 	stem, _ := splitTarget(r.source.Target)
 	continuesBackup := slices.ContainsFunc(r.config.Backup.Targets, func(own string) bool {
 		its, _ := splitTarget(own)
 		return its == stem
 	})
 	adoptsBackup := r.fresh && !r.config.Given(backupOption)
-	isLatest := r.fetched.LatestRevision != 0
-	return l.cluster.String() == r.fetched.Cluster || isLatest && (continuesBackup || adoptsBackup)
+	ownURLs := config.URLStrings(r.config.Advertise.Peer)
+	isNewHost := !slices.ContainsFunc(inSource, func(m member.Member) bool { return member.ShareURL(m.PeerURLs, ownURLs) })
+	copiesThePast := isNewHost && r.fetched.LatestRevision == 0
+	return l.cluster.String() == r.fetched.Cluster || !copiesThePast && (continuesBackup || adoptsBackup)
 }
 
 // checkSourceUnchanged returns an error if a repeated command asks for the latest state of a backup that has
@@ -304,7 +307,8 @@ func (r *restoration) showSource(ctx context.Context, contents offline.Contents)
 	}
 	for _, later := range laterBackupsBeside(ctx, r.source.Target) {
 		if later != r.laterBackup {
-			r.Printf("Warning: a restored cluster has written a newer backup. To keep its writes, cancel and use --from '%s'.", later)
+			r.Printf("Warning: this source has been restored before. If that cluster went into production, and was not a drill,\n"+
+				"cancel and use --from '%s' to keep its writes.", later)
 		}
 	}
 }
