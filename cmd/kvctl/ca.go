@@ -150,8 +150,9 @@ rotation does not wait: clients with old files and members that are down lose ac
 Only --now asks for confirmation, which it reads from standard input. Reply "new" to start
 a rotation that invalidates all client certificates. Reply "yes" to end a rotation although
 a client that may be connected has no new certificate or, at a terminal, although a client
-is connected with an old one. Without a terminal and without a reply, the command proceeds,
-unless a rotation has ended automatically within the last hour.`,
+is connected with an old one. Without a terminal, the command proceeds if it gets none of
+these replies and no "no" within 10 seconds, unless a rotation that waited for clients has
+ended automatically within the last hour.`,
 		Example: `  kvctl cluster rotate
   kvctl cluster rotate --status
   kvctl cluster rotate --now`,
@@ -256,8 +257,10 @@ func readReply(ctx context.Context, s *session, prompt string) (reply string, ha
 	if isTerminal {
 		in = s.in
 		timeout = nil
-		s.warnf("%s", prompt)
+	} else {
+		prompt = fmt.Sprintf("Waiting up to %s for a reply on standard input.\n", pipedReplyTimeout)
 	}
+	s.warnf("%s", prompt)
 	replies := make(chan string, 1)
 	go func() { // A read cannot be canceled. If it is abandoned, it ends with the process.
 		line, _ := bufio.NewReader(in).ReadString('\n') // a read error counts as an empty line

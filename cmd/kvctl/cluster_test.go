@@ -115,6 +115,18 @@ func TestApprovalToEndARotationStartsNone(t *testing.T) {
 	}
 }
 
+func TestRotationLeavesTheRestOfAPipedScriptUnread(t *testing.T) {
+	const rest = "kvctl client-certificate app\n"
+	in, w, err := os.Pipe()
+	testkit.Must(t, err)
+	defer in.Close()
+	testkit.Value(w.WriteString(rest))(t)
+	w.Close()
+	s := &session{program: &program{in: in, errs: io.Discard}}
+	testkit.Must(t, confirmRotation(t.Context(), s, adminclient.RotationPlan{Ask: true}, true))
+	testkit.Contains(t, string(testkit.Value(io.ReadAll(in))(t)), rest)
+}
+
 func TestCertificatesAreRevokedAndListed(t *testing.T) {
 	const listed = `[{"of":"user app","for":"calling the cluster","ends":"2126-01-02T03:04:05Z","note":"revoked","serial":"0123abcd"}]`
 	for _, c := range []struct {

@@ -179,6 +179,8 @@ func (a *CA) advance(before *keys, waiting delay, survey func() usage, log *slog
 		return a.dropOldCA(forMembers)
 	case len(newestByUser(records)) > 0:
 		return a.dropOldCA(forClients)
+	case len(before.members) == 1 && !before.plain: // The rotation has waited for clients.
+		return a.dropOldCA(forFormerClients)
 	}
 	return a.dropOldCA(entirely)
 }
@@ -219,6 +221,8 @@ const (
 	// trust bundle. That certificate grants no access to the cluster.
 	forClients
 	entirely // members no longer present the cross-signed certificate
+	// forFormerClients is like entirely, for a rotation that has waited until all certificates were revoked or had expired.
+	forFormerClients
 )
 
 // dropOldCA stops trusting the old CA.
@@ -235,10 +239,10 @@ func (a *CA) dropOldCA(extent dropExtent) error {
 			k.step = Idle
 			a.finishing = true
 		}
-		if extent == forClients {
+		if extent == forClients || extent == forFormerClients {
 			k.autoEnded = a.now()
 		}
-		if extent == entirely {
+		if extent >= entirely {
 			k.dropCrossSignature()
 		}
 		return nil

@@ -43,6 +43,10 @@ func upgradeNotes() []upgradeNote {
 			wrong: "they accept writes", right: "they exit",
 		},
 		{
+			begins: "A script that forces a new CA rotation", release: "1.12.0", script: endAFinishedRotation,
+			wrong: "starts another", right: "no rotation to end",
+		},
+		{
 			begins: "`kvctl diff` fails if both sides are empty", release: "1.11.3", script: compareMissingFiles,
 			wrong: "they are equal", right: "nothing to compare",
 		},
@@ -54,7 +58,6 @@ const lastUntestedRelease = "1.12.1"
 
 var untestedNotes = []string{
 	"A leader with a slow disk",
-	"A script that forces a new CA rotation",
 	"An interruption or a failed start",
 	"Reload the alerting rules",
 	"If you have copied the manual's",
@@ -209,6 +212,25 @@ func reconnectOldMembers(t *testing.T, kvd, _ oracle.Binary) (result string) {
 		return result != ""
 	})
 	return result
+}
+
+// endAFinishedRotation runs the current member in both cases, because kvctl decides whether to start a rotation.
+func endAFinishedRotation(t *testing.T, _, kvctl oracle.Binary) string {
+	h := oracle.NewHost(t, "one")
+	h.CreateCluster()
+	h.MustKvctl("client-certificate", "app", "--dir="+t.TempDir())
+	h.MustKvctl("cluster", "rotate")
+	h.MustKvctl("cluster", "revoke", "app")
+	testkit.Eventually(t, "the rotation ends", func() bool {
+		return strings.Contains(h.MustKvctl("cluster", "rotate", "--status"), "No CA rotation is in progress")
+	})
+	h.MustKvctl("client-certificate", "app", "--dir="+t.TempDir())
+	keys := testkit.Read(t, h.DataFile("authority/keys"))
+	output, err := kvctl.Run(t, "--endpoints=unix://"+h.Socket(), "cluster", "rotate", "--now")
+	if err == nil && testkit.Read(t, h.DataFile("authority/keys")) != keys {
+		return "starts another"
+	}
+	return regexp.MustCompile("no rotation to end").FindString(output)
 }
 
 func compareMissingFiles(t *testing.T, kvd, kvctl oracle.Binary) string {
