@@ -115,7 +115,7 @@ func TestAPlanFailsIfItNoLongerShowsItsKnownFault(t *testing.T) {
 
 func TestTheManualListsExactlyTheKnownFaults(t *testing.T) {
 	manual := testkit.Value(os.ReadFile("../../../docs/concepts/testing.md"))(t)
-	_, section, _ := strings.Cut(string(manual), "## Known faults")
+	_, section, _ := strings.Cut(string(manual), "### Found by simulation")
 	var listed, known []string
 	for _, item := range regexp.MustCompile(`(?m)^- \*\*(.+)\.\*\*`).FindAllStringSubmatch(section, -1) {
 		listed = append(listed, item[1])
