@@ -63,8 +63,8 @@ func (w *world) measure(steps []plan.Step) {
 		time.Sleep(time.Second)
 	}
 	m.requests.Wait()
-	for _, h := range w.hosts { // Whether a member needs its first snapshot depends on when the leader compacts.
-		w.result.Losses[plan.ExtraSnapshots] += max(0, h.snapshots-1)
+	for _, h := range w.hosts {
+		w.result.Losses[plan.ExtraSnapshots] += h.repeatedSnapshots
 	}
 }
 
@@ -164,10 +164,17 @@ func (m *meter) probeCluster() {
 
 func (m *meter) loseStaleRead(by member.ID) {
 	h := m.hosts[slices.IndexFunc(m.hosts, func(h *host) bool { return h.id() == by })]
-	if h.isServing() {
-		m.lose(plan.StaleReads, h, nil)
-	} else {
+	leader := m.history.leader()
+	onlyReceives := leader != nil && m.link(leader, h).IsOpenFrom(leader.Host) && !m.link(leader, h).IsOpenFrom(h.Host)
+	switch {
+	case !h.isServing() && leader == nil:
+		m.lose(plan.StaleNoLeader, h, nil)
+	case !h.isServing():
 		m.lose(plan.StaleAtStart, h, nil)
+	case h.walDisk().Hung > 0 || onlyReceives:
+		m.lose(plan.StaleImpaired, h, nil)
+	default:
+		m.lose(plan.StaleReads, h, nil)
 	}
 }
 

@@ -57,12 +57,17 @@ type host struct {
 	service    *service
 	wal        *walObserver
 	status     memberStatus
-	snapshots  int // how many it has begun to receive
 	readRounds readRounds
 	// committed tells the host's inspector that some leader has just committed an entry.
 	committed chan struct{}
 	// failedWriter is the process that last got an I/O error.
 	failedWriter *kernel.Process
+	// Whether a member needs a snapshot after being down depends on when the leader compacts, so only
+	// further snapshots for the same process count as repeated.
+	snapshotReceiver  *kernel.Process
+	repeatedSnapshots int
+	// wasKilledWhileCutOff means that the watchdog last killed the member during a partition.
+	wasKilledWhileCutOff bool
 
 	// These count the faults that keep the host off, its member paused, and its links slow.
 	outages, pauses, throttles int

@@ -75,7 +75,12 @@ func (j journal) countSituations(line string) {
 	switch {
 	case strings.Contains(line, "may be its own; remove those"):
 		w.count(plan.LearnersAreAmbiguous)
+	case strings.Contains(line, electedLine) && j.wasKilledWhileCutOff:
+		w.count(plan.LeadsAfterWatchdog)
 	case strings.Contains(line, snapshotLine):
-		j.snapshots++
+		if j.snapshotReceiver == j.service.process {
+			j.repeatedSnapshots++
+		}
+		j.snapshotReceiver = j.service.process
 	}
 }

@@ -109,6 +109,7 @@ func (s *service) supervise(p *kernel.Process) {
 		isWatched := s.process == p && h.isServing() && s.wanted && !h.runsEtcd()
 		if isWatched && w.now()-s.lastAlive > watchdogTimeout {
 			w.logf(h, "the watchdog kills kvd")
+			h.wasKilledWhileCutOff = slices.ContainsFunc(w.hosts, func(other *host) bool { return !w.link(h, other).IsOpenFrom(h.Host) })
 			if w.now()-lastImpaired > watchdogTimeout {
 				w.failf(plan.WatchdogFired, "%v has not notified systemd for %v", h, watchdogTimeout)
 			}

@@ -116,6 +116,8 @@ const (
 	FailedPatient  Loss = "failed writes with a long deadline"
 	StaleReads     Loss = "stale reads at running members"
 	StaleAtStart   Loss = "stale reads at starting members"
+	StaleNoLeader  Loss = "stale reads before there is a leader"
+	StaleImpaired  Loss = "stale reads behind a hung WAL or a one-way link"
 	LostLeases     Loss = "lost leases"
 	LostWatches    Loss = "lost watches"
 )
@@ -124,7 +126,7 @@ const (
 func Losses() []Loss {
 	return []Loss{
 		Outage, Leaderless, ExtraSnapshots, Lagging, FailedWrites, FailedReads, FailedBalanced, FailedPatient,
-		StaleReads, StaleAtStart, LostLeases, LostWatches,
+		StaleReads, StaleAtStart, StaleNoLeader, StaleImpaired, LostLeases, LostWatches,
 	}
 }
 
@@ -142,7 +144,9 @@ func (l Loss) Tolerance() int {
 }
 
 // NeedsWrites reports whether a loss occurs only if the cluster makes progress without some member.
-func (l Loss) NeedsWrites() bool { return l == ExtraSnapshots || l == Lagging || l == StaleReads }
+func (l Loss) NeedsWrites() bool {
+	return l == ExtraSnapshots || l == Lagging || l == StaleReads || l == StaleImpaired
+}
 
 // What the checks have examined, as keys of Result.Counts. A check that examines nothing cannot fail.
 const (
@@ -186,4 +190,5 @@ const (
 	LearnersAreAmbiguous = "autopilot cannot tell which learner belongs to a lost voter"
 	MemberIDsCollide     = "two member IDs end in the same 16 bits"
 	ClustersAreUnrelated = "the other cluster has another ID, and none of this one's hosts"
+	LeadsAfterWatchdog   = "a member becomes the leader after the watchdog has killed it during a partition"
 )

@@ -29,6 +29,9 @@ func knownFaults() []knownFault {
 		{"Unreported split after a restore", "^split unreported: .*" + plan.ClustersAreUnrelated, nil},
 		{"Idle spare", "^mechanism did harm: a spare stayed idle .* without auto-rejoin", []string{plan.LearnersAreAmbiguous}},
 		{"Last voter stranded", "^no leader elected: the last voter needs the vote of a removed member", nil},
+		{"Stale reads without quorum", worse + string(plan.StaleNoLeader), nil},
+		{"Stale reads at an impaired member", worse + string(plan.StaleImpaired), nil},
+		{"Watchdog during a partition", worse + string(plan.FailedPatient), []string{plan.LeadsAfterWatchdog}},
 	}
 }
 
