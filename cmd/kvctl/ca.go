@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"slices"
 	"strings"
 	"time"
@@ -249,7 +250,7 @@ func confirmRotation(ctx context.Context, s *session, plan adminclient.RotationP
 const pipedReplyTimeout = 10 * time.Second
 
 // readReply returns the reply to a prompt. Without a terminal, standard input may be the rest of the calling script.
-// It then stays unread, and its next line is a reply only if it is one of the expected words.
+// Its next line is then a reply only if it is one of the expected words, and everything else stays unread.
 func readReply(ctx context.Context, s *session, prompt string) (reply string, hasReplied bool) {
 	in := terminal.Peek(s.in)
 	timeout := time.After(pipedReplyTimeout)
@@ -266,16 +267,21 @@ func readReply(ctx context.Context, s *session, prompt string) (reply string, ha
 		line, _ := bufio.NewReader(in).ReadString('\n') // a read error counts as an empty line
 		replies <- line
 	}()
+	var line string
 	select {
-	case reply = <-replies:
+	case line = <-replies:
 	case <-timeout:
 	case <-ctx.Done():
 	}
-	if isTerminal && reply == "" {
+	if isTerminal && line == "" {
 		s.warnf("\n")
 	}
-	reply = strings.TrimSpace(reply)
-	return reply, isTerminal || cli.IsYes(reply) || slices.Contains([]string{"n", "no", "new"}, strings.ToLower(reply))
+	reply = strings.TrimSpace(line)
+	hasReplied = isTerminal || cli.IsYes(reply) || slices.Contains([]string{"n", "no", "new"}, strings.ToLower(reply))
+	if wasPeeked := in != s.in; wasPeeked && hasReplied {
+		_, _ = io.ReadFull(s.in, make([]byte, len(line))) // The reply is known even if this fails.
+	}
+	return reply, hasReplied
 }
 
 func describeState(r adminclient.Rotation) string {

@@ -117,14 +117,18 @@ func TestApprovalToEndARotationStartsNone(t *testing.T) {
 
 func TestRotationLeavesTheRestOfAPipedScriptUnread(t *testing.T) {
 	const rest = "kvctl client-certificate app\n"
-	in, w, err := os.Pipe()
-	testkit.Must(t, err)
-	defer in.Close()
-	testkit.Value(w.WriteString(rest))(t)
-	w.Close()
-	s := &session{program: &program{in: in, errs: io.Discard}}
-	testkit.Must(t, confirmRotation(t.Context(), s, adminclient.RotationPlan{Ask: true}, true))
-	testkit.Contains(t, string(testkit.Value(io.ReadAll(in))(t)), rest)
+	for _, reply := range []string{"", "new\n"} {
+		in, w, err := os.Pipe()
+		testkit.Must(t, err)
+		defer in.Close()
+		testkit.Value(w.WriteString(reply + rest))(t)
+		w.Close()
+		s := &session{program: &program{in: in, errs: io.Discard}}
+		testkit.Must(t, confirmRotation(t.Context(), s, adminclient.RotationPlan{Ask: true}, true))
+		if got := testkit.Value(io.ReadAll(in))(t); string(got) != rest {
+			t.Errorf("after the reply %q, the script continues with %q", reply, got)
+		}
+	}
 }
 
 func TestCertificatesAreRevokedAndListed(t *testing.T) {
