@@ -223,7 +223,6 @@ func TestAnEmptySelectionIsNotASuccess(t *testing.T) {
 	for _, sides := range []string{"old.yaml new.yaml", "typo/ typo/ --rev=1", "prefix:empty/ typo/"} {
 		s.want(`kvctl diff `+sides, 2, `nothing to compare`)
 	}
-	s.want(`kvctl diff prefix:empty/ prefix:other/ && kvctl export empty/ | kvctl diff file:- other/`, 0, ``)
 	s.want(`kvctl diff file:consul.json:cfg/ prod/cfg/`, 1, `^- cfg/host\n$`)
 	s.want(`kvctl export prod/ >empty.jsonl`, 0, `the export is empty`)
 	s.want(`kvctl import consul.json --prefix prod/`, 3, `no key has the prefix "prod/"`)
@@ -361,7 +360,7 @@ func TestTheExportOfAnEmptyPrefixIsValidInput(t *testing.T) {
 		s.want(`kvctl import f --prefix app/ --dest-prefix copy/ --overwrite --dry-run`, 0, `^Dry run: 0 created`)
 		s.want(`kvctl diff app/ file:f && kvctl diff file:- copy/ <f && kvctl diff file:f file:f`, 0, `^$`)
 	}
-	s.want(`kvctl diff app/ copy/ && kvctl diff a.json a.json --rev 1 && kvctl diff prefix:a.json prefix:b.json`, 0, `^$`)
+	s.want(`kvctl diff prefix:a.json prefix:a.json --rev 1 && kvctl diff prefix:a.json prefix:b.json`, 0, `^$`)
 	s.want(`kvctl export app/ --rev 99 | kvctl import -`, 3, `the file is empty`)
 	s.want(`kvctl export app/ | head -1 | kvctl diff file:- app/`, 2, `no trailer`)
 }

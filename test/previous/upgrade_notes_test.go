@@ -2,14 +2,17 @@ package previous
 
 import (
 	"context"
+	"crypto/rand"
 	"crypto/x509"
 	"errors"
+	"net"
 	"os"
 	"regexp"
 	"slices"
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
@@ -45,6 +48,10 @@ func upgradeNotes() []upgradeNote {
 		{
 			begins: "A script that forces a new CA rotation", release: "1.12.0", script: endAFinishedRotation,
 			wrong: "starts another", right: "no rotation to end",
+		},
+		{
+			begins: "In a container, kvd cannot see its unit", release: "1.11.3", script: startInACgroupNamespace,
+			wrong: "overrides the timeout", right: "keeps the timeout",
 		},
 		{
 			begins: "`kvctl diff` fails if both sides are empty", release: "1.11.3", script: compareMissingFiles,
@@ -231,6 +238,26 @@ func endAFinishedRotation(t *testing.T, _, kvctl oracle.Binary) string {
 		return "starts another"
 	}
 	return regexp.MustCompile("no rotation to end").FindString(output)
+}
+
+func startInACgroupNamespace(t *testing.T, kvd, _ oracle.Binary) string {
+	testkit.RequireRoot(t)
+	manager := testkit.Value(net.ListenPacket("unixgram", "@"+rand.Text()))(t)
+	defer manager.Close()
+	testkit.Must(t, manager.SetReadDeadline(time.Now().Add(testkit.Timeout)))
+	oracle.Launch(t, kvd, oracle.Options{
+		Wrapper: []string{"unshare", "--cgroup"}, Env: []string{"NOTIFY_SOCKET=" + manager.LocalAddr().String(), "INVOCATION_ID="},
+	})
+	for buffer := make([]byte, 4096); ; {
+		n, _, err := manager.ReadFrom(buffer)
+		testkit.Must(t, err)
+		switch message := string(buffer[:n]); {
+		case strings.Contains(message, "EXTEND_TIMEOUT_USEC="):
+			return "overrides the timeout"
+		case strings.Contains(message, "READY=1"):
+			return "keeps the timeout"
+		}
+	}
 }
 
 func compareMissingFiles(t *testing.T, kvd, kvctl oracle.Binary) string {
