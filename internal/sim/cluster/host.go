@@ -47,6 +47,16 @@ const (
 	retired // no longer in use
 )
 
+// comparisonFacts is what a comparison with etcd needs to know about the past of a host.
+type comparisonFacts struct {
+	// Whether a member needs a snapshot after being down depends on when the leader compacts, so only
+	// further snapshots for the same process count as repeated.
+	snapshotReceiver  *kernel.Process
+	repeatedSnapshots int
+	// wasKilledWhileCutOff means that the watchdog last killed the member during a partition.
+	wasKilledWhileCutOff bool
+}
+
 // A host is a machine with kvd installed, and what the simulation knows about it.
 type host struct {
 	*kernel.Host
@@ -62,12 +72,7 @@ type host struct {
 	committed chan struct{}
 	// failedWriter is the process that last got an I/O error.
 	failedWriter *kernel.Process
-	// Whether a member needs a snapshot after being down depends on when the leader compacts, so only
-	// further snapshots for the same process count as repeated.
-	snapshotReceiver  *kernel.Process
-	repeatedSnapshots int
-	// wasKilledWhileCutOff means that the watchdog last killed the member during a partition.
-	wasKilledWhileCutOff bool
+	comparisonFacts
 
 	// These count the faults that keep the host off, its member paused, and its links slow.
 	outages, pauses, throttles int
