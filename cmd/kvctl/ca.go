@@ -151,9 +151,10 @@ rotation does not wait: clients with old files and members that are down lose ac
 Only --now asks for confirmation, which it reads from standard input. Reply "new" to start
 a rotation that invalidates all client certificates. Reply "yes" to end a rotation although
 a client that may be connected has no new certificate or, at a terminal, although a client
-is connected with an old one. Without a terminal, the command proceeds if it gets none of
-these replies and no "no" within 10 seconds, unless a rotation that waited for clients has
-ended automatically within the last hour.`,
+is connected with an old one. Reply "no" to cancel.
+
+Without a terminal, the command proceeds if none of these replies arrives within 10 seconds,
+unless a rotation that waited for clients has ended automatically within the last hour.`,
 		Example: `  kvctl cluster rotate
   kvctl cluster rotate --status
   kvctl cluster rotate --now`,

@@ -177,8 +177,8 @@ func (r *restoration) replacesSource(l localState, inSource []member.Member) boo
 	adoptsBackup := r.fresh && !r.config.Given(backupOption)
 	ownURLs := config.URLStrings(r.config.Advertise.Peer)
 	isNewHost := !slices.ContainsFunc(inSource, func(m member.Member) bool { return member.ShareURL(m.PeerURLs, ownURLs) })
-	copiesThePast := isNewHost && r.fetched.LatestRevision == 0
-	return l.cluster.String() == r.fetched.Cluster || !copiesThePast && (continuesBackup || adoptsBackup)
+	isPointInTimeCopy := isNewHost && r.fetched.LatestRevision == 0
+	return l.cluster.String() == r.fetched.Cluster || !isPointInTimeCopy && (continuesBackup || adoptsBackup)
 }
 
 // checkSourceUnchanged returns an error if a repeated command asks for the latest state of a backup that has

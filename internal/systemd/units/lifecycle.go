@@ -1,7 +1,6 @@
 package units
 
 import (
-	"cmp"
 	"context"
 	"slices"
 	"strings"
@@ -47,7 +46,10 @@ func ExtendDefaultTimeout(ctx context.Context, n systemd.Notifier) (stop func())
 // The unit files also show a timeout that equals the default, and systemd also knows the files that
 // this process cannot read.
 func setsStartTimeout(ctx context.Context, cgroups string) bool {
-	unit := cmp.Or(serviceIn(cgroups), invokedService())
+	unit := serviceIn(cgroups)
+	if unit == "" {
+		unit = invokedService()
+	}
 	declared := Service{}.declared(unit)
 	manager := "--system"
 	switch {
