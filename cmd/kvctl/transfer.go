@@ -219,8 +219,8 @@ An export has the prefix that was exported, and another file has the prefix of t
 To give a file its own prefix, which may be empty, write file:PATH:PREFIX.
 
 The exit code is 0 if there are no differences, 1 if there are, and 2 after an error. It is
-an error if a file has keys and the prefix selects none of them. Two empty sides are an error
-too, unless one is an export or both are written as prefix:PREFIX.`,
+an error if a file has keys and the prefix selects none of them. Two empty prefixes are
+equal, unless one could be a missing file. To rule that out, write PREFIX/ or prefix:PREFIX.`,
 		Example: `  kvctl diff staging/ production/ --values
   kvctl diff app/ app/ --rev 1200
   kvctl diff file:app.jsonl app/
@@ -328,22 +328,20 @@ func (p *program) expectSides(args []string) {
 	}
 }
 
-// checkEmptySides returns an error for two empty sides, which may be missing files or mistyped prefixes, unless
-// one is an export or both are explicit prefixes.
+// checkEmptySides returns an error if two sides are both empty because one is the wrong file, or may be a
+// missing file whose name was taken for a prefix.
 func (p *program) checkEmptySides(args []string, sides [2]keys.Side) error {
-	isIntended := strings.HasPrefix(args[0], "prefix:") && strings.HasPrefix(args[1], "prefix:")
+	areDifferentPrefixes := sides[0].File == nil && sides[1].File == nil && sides[0].Prefix != sides[1].Prefix
 	for i, side := range sides {
-		if side.File == nil {
-			continue
+		mayBeFileName := args[i] == side.Prefix && args[i] != "" && !strings.HasSuffix(args[i], "/")
+		if side.File != nil {
+			if err := side.File.CheckContent(args[i]); err != nil {
+				return err
+			}
+		} else if areDifferentPrefixes && mayBeFileName {
+			return fmt.Errorf("nothing to compare: %q is neither a file nor the prefix of any key; "+
+				"write file:PATH for a file, or prefix:%s for an empty prefix", args[i], cli.Quote(args[i]))
 		}
-		if err := side.File.CheckContent(args[i]); err != nil {
-			return err
-		}
-		isIntended = true
-	}
-	if !isIntended {
-		return fmt.Errorf("nothing to compare: neither %q nor %q is a file or the prefix of any key; "+
-			"write file:PATH for a file, or prefix:PREFIX for both sides if they may be empty", args[0], args[1])
 	}
 	p.printHint("the sides are equal because neither has any key")
 	return nil

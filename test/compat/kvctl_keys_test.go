@@ -219,8 +219,7 @@ func TestAnEmptySelectionIsNotASuccess(t *testing.T) {
 	s.want(`echo '[{"key":"cfg/host","flags":0,"value":"ZGI="}]' >consul.json; echo host=db >.env; echo host=db >a:b`, 0, ``)
 	s.want(`kvctl diff file:consul.json prod/cfg/`, 2, `no key in the file has the prefix "prod/cfg/"; its first key is "cfg/host"`)
 	s.want(`kvctl diff /cfg/ file:consul.json`, 2, `no key in the file has the prefix "/cfg/"`)
-	s.want(`kvctl diff old.jsonl new.jsonl`, 2, `nothing to compare`)
-	for _, sides := range []string{"old.yaml new.yaml", "typo/ typo/ --rev=1", "prefix:empty/ typo/"} {
+	for _, sides := range []string{"old.jsonl new.jsonl", "old.yaml new.yaml", "empty/ exports/monday"} {
 		s.want(`kvctl diff `+sides, 2, `nothing to compare`)
 	}
 	s.want(`kvctl diff file:consul.json:cfg/ prod/cfg/`, 1, `^- cfg/host\n$`)
@@ -360,7 +359,7 @@ func TestTheExportOfAnEmptyPrefixIsValidInput(t *testing.T) {
 		s.want(`kvctl import f --prefix app/ --dest-prefix copy/ --overwrite --dry-run`, 0, `^Dry run: 0 created`)
 		s.want(`kvctl diff app/ file:f && kvctl diff file:- copy/ <f && kvctl diff file:f file:f`, 0, `^$`)
 	}
-	s.want(`kvctl diff prefix:a.json prefix:a.json --rev 1 && kvctl diff prefix:a.json prefix:b.json`, 0, `^$`)
+	s.want(`kvctl diff app/ copy/ && kvctl diff a.json a.json --rev 1 && kvctl diff prefix:a.json prefix:b.json`, 0, `^$`)
 	s.want(`kvctl export app/ --rev 99 | kvctl import -`, 3, `the file is empty`)
 	s.want(`kvctl export app/ | head -1 | kvctl diff file:- app/`, 2, `no trailer`)
 }

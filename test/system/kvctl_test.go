@@ -7,7 +7,7 @@ func TestAnEmptyPrefixCanBeCopiedAndCompared(t *testing.T) {
 	h := newHost(t, "empty")
 	h.installAndRun("kvd cluster create --address=127.0.0.1")
 	h.expect("kvctl export app/ | tee app.jsonl | kvctl import - --prefix app/ --dest-prefix copy/", "0 created")
-	h.run("kvctl diff file:app.jsonl copy/ && kvctl diff prefix:app/ prefix:copy/")
+	h.run("kvctl diff file:app.jsonl copy/ && kvctl diff app/ copy/")
 	h.expectFailure(3, "head -1 app.jsonl | kvctl import -", "no trailer")
 }
 
