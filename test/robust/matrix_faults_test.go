@@ -91,10 +91,13 @@ func (f matrixFault) packetFaults() (all []packetFault) {
 	return all
 }
 
-// runs returns how often each cell of the fault is measured. Under heavy random loss, two runs of
-// the same server differ by more than the tolerances, so the servers' medians are compared.
+// blocksAllLargePackets reports whether no member can replicate a large entry. Leaders then come and go by chance.
+func (f matrixFault) blocksAllLargePackets() bool { return f.name == "mtu/all" }
+
+// runs returns how often each cell of the fault is measured. Where two runs of the same server differ by more
+// than the tolerances, as under heavy random loss, the servers' medians are compared.
 func (f matrixFault) runs() int {
-	if slices.ContainsFunc(f.packetFaults(), func(p packetFault) bool { return p.lose > 0.1 && p.lose < 1 }) {
+	if f.blocksAllLargePackets() || slices.ContainsFunc(f.packetFaults(), func(p packetFault) bool { return p.lose > 0.1 && p.lose < 1 }) {
 		return 7
 	}
 	return 1

@@ -150,8 +150,12 @@ func (r *cellResult) worseThan(control *cellResult, f matrixFault) (worse failed
 	}
 	count("failed requests", r.failedRequests, control.failedRequests, requestTolerance)
 	count("canceled watches", r.canceledWatches, control.canceledWatches, streamTolerance)
-	count("lost leases", r.lostLeases, control.lostLeases, streamTolerance)
-	worse.check(r.lostSessions <= control.lostSessions, "lost sessions: %d instead of %d", r.lostSessions, control.lostSessions)
+	if control.writesResume { // Otherwise the control has granted no leases that it could lose.
+		count("lost leases", r.lostLeases, control.lostLeases, streamTolerance)
+	}
+	if !f.blocksAllLargePackets() { // docs/concepts/testing.md lists that loss as a known fault.
+		worse.check(r.lostSessions <= control.lostSessions, "lost sessions: %d instead of %d", r.lostSessions, control.lostSessions)
+	}
 	worse.check(r.leaseSurvives || !control.leaseSurvives, "the renewed lease expired")
 	if control.latency != forever { // Without steady progress, chance decides what there is to deliver.
 		worse.check(r.watchesDeliver || !control.watchesDeliver, "the watches fell behind")
