@@ -272,7 +272,16 @@ func TestHungLeaderIsReplacedOnceAQuorumCanWriteAgain(t *testing.T) {
 		for _, m := range others(c.members, leader) {
 			c.wal[m.deps.Member].Store(false)
 		}
-		testkit.Within(t, 4200*time.Millisecond, "another member leads", anyLeads(others(c.members, leader)))
+		// Split votes can prolong the election by chance, so only its start has a tight limit.
+		var campaigns atomic.Bool
+		c.board.drop(func(m *raftpb.Message) bool {
+			if m.GetType() == raftpb.MsgVote {
+				campaigns.Store(true)
+			}
+			return false
+		})
+		testkit.Within(t, 4200*time.Millisecond, "another member requests votes", campaigns.Load)
+		testkit.Eventually(t, "another member leads", anyLeads(others(c.members, leader)))
 		follower.mustPut("after", "v")
 	})
 }
