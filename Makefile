@@ -261,13 +261,14 @@ race: ## run the unit tests under the race detector, except those marked slow
 	GORACE=atexit_sleep_ms=0 $(GOTEST) -race -tags invariants -p 4 -vet=off -gcflags=kvd/...=-dwarf=false -short -timeout 30m \
 		$(LONGEST) $(filter-out $(LONGEST),$(shell $(GO) list ./...))
 
-# The reports go to files, because many tests kill kvd or expect it to fail.
+# The reports go to files, because many tests kill kvd or expect it to fail. The race detector needs cgo, with which
+# kvd does not set its timer slack.
 .PHONY: race-robust
 race-robust: build oracle etcdctl34 etcd34 etcd35 releases ## run the fault-injection tests against a kvd with the race detector and assertions; needs root
 	$(GO) build -buildvcs=false -race -tags invariants -gcflags=kvd/...=-dwarf=false -o test/.cache/race/kvd ./cmd/kvd
 	reports=$$(mktemp -d) && chmod 1777 $$reports && cd test || exit 1; status=0; \
 	GORACE="log_path=$$reports/race atexit_sleep_ms=0" $(BUILT) KVD_TEST_KVD=$(abspath test/.cache/race/kvd) KVD_MATRIX_PARALLEL=1 \
-		$(TEST) -parallel 4 -count=1 -timeout 1h ./robust || status=1; \
+		$(TEST) -parallel 4 -count=1 -timeout 1h -skip '^TestTimerSlackOfAMember$$' ./robust || status=1; \
 	rmdir $$reports 2>/dev/null || { cat $$reports/*; status=1; }; exit $$status
 
 .PHONY: stress
