@@ -150,7 +150,8 @@ func (r *cellResult) worseThan(control *cellResult, f matrixFault) (worse failed
 	}
 	count("failed requests", r.failedRequests, control.failedRequests, requestTolerance)
 	count("canceled watches", r.canceledWatches, control.canceledWatches, streamTolerance)
-	if control.writesResume { // Otherwise the control has granted no leases that it could lose.
+	// A control that stays unavailable grants hardly any leases that it could lose.
+	if staysUnavailable := !control.writesResume && control.latency == forever; !staysUnavailable {
 		count("lost leases", r.lostLeases, control.lostLeases, streamTolerance)
 	}
 	if !f.blocksAllLargePackets() { // docs/concepts/testing.md lists that loss as a known fault.
