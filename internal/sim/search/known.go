@@ -32,6 +32,7 @@ func knownFaults() []knownFault {
 		{"Stale reads without quorum", worse + string(plan.StaleNoLeader), nil},
 		{"Stale reads at an impaired member", worse + string(plan.StaleImpaired), nil},
 		{"Watchdog during a partition", worse + string(plan.FailedPatient), []string{plan.LeadsAfterWatchdog}},
+		{"Watchdog without a leader", worse + string(plan.FailedPatient), []string{plan.WatchdogWithoutLeader}},
 	}
 }
 
