@@ -20,6 +20,8 @@ type matrixFault struct {
 	// slow means that the targets are merely slow. If a control meets the limits on the gap in writes and on
 	// the targets' puts, kvd must meet them too, even if all members are affected.
 	slow bool
+	// losesSessions marks the known fault "Sessions with a wrong MTU on all members" of docs/concepts/testing.md.
+	losesSessions bool
 }
 
 // A faultStep applies an injector to some members. Steps are taken one after another.
@@ -91,14 +93,14 @@ func (f matrixFault) packetFaults() (all []packetFault) {
 	return all
 }
 
-// blocksAllLargePackets reports whether no member can replicate a large entry. Leaders then come and go by chance.
-func (f matrixFault) blocksAllLargePackets() bool { return f.name == "mtu/all" }
+// sampleSize is the number of runs that are made at a time where one does not suffice.
+const sampleSize = 7
 
-// runs returns how often each cell of the fault is measured. Where two runs of the same server differ by more
-// than the tolerances, as under heavy random loss, the servers' medians are compared.
+// runs returns how often each cell of the fault is measured at first. Under some faults, such as heavy random
+// loss, two runs of the same server often differ by more than the tolerances.
 func (f matrixFault) runs() int {
-	if f.blocksAllLargePackets() || slices.ContainsFunc(f.packetFaults(), func(p packetFault) bool { return p.lose > 0.1 && p.lose < 1 }) {
-		return 7
+	if f.losesSessions || slices.ContainsFunc(f.packetFaults(), func(p packetFault) bool { return p.lose > 0.1 && p.lose < 1 }) {
+		return sampleSize
 	}
 	return 1
 }
@@ -146,7 +148,9 @@ func singleFaults() []matrixFault {
 		}
 		leader = append(leader, row("leader", f.expect, 0))
 		follower = append(follower, row("follower", f.expect, 1))
-		all = append(all, row("all", ofAll, 0, 1, 2))
+		everywhere := row("all", ofAll, 0, 1, 2)
+		everywhere.losesSessions = f.name == "mtu"
+		all = append(all, everywhere)
 	}
 	return slices.Concat(leader, follower, all)
 }

@@ -16,10 +16,10 @@ import (
 )
 
 const (
-	probeInterval = time.Second
-	probeTimeout  = 3 * time.Second
-	doctorTimeout = 2 * time.Second // for each round of its requests
-	doctorPause   = 2 * time.Second
+	probeInterval  = time.Second
+	probeTimeout   = 3 * time.Second
+	doctorTimeout  = 2 * time.Second // for each round of its requests
+	doctorInterval = 2 * time.Second
 )
 
 // A healthMonitor finds out how soon an operator learns of a fault.
@@ -76,8 +76,13 @@ func (h *healthMonitor) watch(doctorAt int, awaitReport bool) (after time.Durati
 			monitors.Go(func() { report(path, h.waitProbeFails(ctx, i, path)) })
 		}
 	}
-	if h.kvctl != "" {
-		monitors.Go(func() { report("doctor", h.waitDoctorFinds(ctx, doctorAt)) })
+	// A run of doctor can take several timeouts. Runs overlap, since a few in a row could miss an intermittent fault.
+	for h.kvctl != "" && waited(ctx, doctorInterval) {
+		monitors.Go(func() {
+			if finding, ok := h.newFinding(ctx, doctorAt); ok {
+				report("doctor", fmt.Sprint(finding))
+			}
+		})
 	}
 	monitors.Wait()
 	if awaitReport && after == forever {
@@ -102,20 +107,18 @@ func (h *healthMonitor) waitProbeFails(ctx context.Context, member int, path str
 	return detail
 }
 
-// waitDoctorFinds waits for a finding of the required level that the healthy cluster did not have.
-func (h *healthMonitor) waitDoctorFinds(ctx context.Context, member int) (detail string) {
-	for waited(ctx, doctorPause) {
-		findings, err := h.doctor(ctx, member, doctorTimeout)
-		if err != nil && ctx.Err() == nil {
-			h.t.Log(err)
-		}
-		for _, f := range findings {
-			if !slices.Contains(h.baseline, f) && (f.Severity == "problem" || f.Severity == "warning" && h.level < reportProblem) {
-				return fmt.Sprint(f)
-			}
+// newFinding runs doctor, and returns a finding of the required level that the healthy cluster did not have.
+func (h *healthMonitor) newFinding(ctx context.Context, member int) (doctorFinding, bool) {
+	findings, err := h.doctor(ctx, member, doctorTimeout)
+	if err != nil && ctx.Err() == nil {
+		h.t.Log(err)
+	}
+	for _, f := range findings {
+		if !slices.Contains(h.baseline, f) && (f.Severity == "problem" || f.Severity == "warning" && h.level < reportProblem) {
+			return f, true
 		}
 	}
-	return ""
+	return doctorFinding{}, false
 }
 
 func (h *healthMonitor) doctor(ctx context.Context, member int, timeout time.Duration) (findings []doctorFinding, err error) {

@@ -53,8 +53,11 @@ type cellResult struct {
 	stalled         time.Duration // the longest that the test itself got no CPU
 }
 
-// medianResult returns the median of each measure, and the violations of all runs.
+// medianResult returns the median of each measure, and the violations of all runs. Without runs, it returns nil.
 func medianResult(runs []*cellResult) *cellResult {
+	if len(runs) == 0 {
+		return nil
+	}
 	inMost := func(holds func(*cellResult) bool) bool {
 		return 2*len(slices.DeleteFunc(slices.Clone(runs), holds)) < len(runs)
 	}
@@ -129,7 +132,26 @@ func (r *cellResult) missedGuarantees(f matrixFault) (missed failedChecks) {
 	return missed
 }
 
-// worseThan returns in what a result is worse than a control's.
+// worseInMostPairs compares each run with each of a control's, and returns the measures that are worse in most pairs.
+// Medians would not do: if a fault has two equally likely outcomes, the medians of one server differ half of the time.
+func worseInMostPairs(runs, controlRuns []*cellResult, f matrixFault) (worse failedChecks) {
+	found := map[string][]string{}
+	for _, r := range runs {
+		for _, control := range controlRuns {
+			for _, description := range r.worseThan(control, f) {
+				measure, _, _ := strings.Cut(description, ":")
+				found[measure] = append(found[measure], description)
+			}
+		}
+	}
+	pairs := len(runs) * len(controlRuns)
+	for _, descriptions := range found {
+		worse.check(2*len(descriptions) <= pairs, "in %d of %d pairs of runs, such as %s", len(descriptions), pairs, descriptions[0])
+	}
+	return worse
+}
+
+// worseThan returns in what a result is worse than a control's. Any values follow a colon.
 func (r *cellResult) worseThan(control *cellResult, f matrixFault) (worse failedChecks) {
 	compare := func(what string, ours, theirs, tolerance time.Duration) {
 		worse.check((ours-tolerance)/2 <= theirs, "%s: %s instead of %s", what, inSeconds(ours), inSeconds(theirs))
@@ -154,7 +176,7 @@ func (r *cellResult) worseThan(control *cellResult, f matrixFault) (worse failed
 	if staysUnavailable := !control.writesResume && control.latency == forever; !staysUnavailable {
 		count("lost leases", r.lostLeases, control.lostLeases, streamTolerance)
 	}
-	if !f.blocksAllLargePackets() { // docs/concepts/testing.md lists that loss as a known fault.
+	if !f.losesSessions {
 		worse.check(r.lostSessions <= control.lostSessions, "lost sessions: %d instead of %d", r.lostSessions, control.lostSessions)
 	}
 	worse.check(r.leaseSurvives || !control.leaseSurvives, "the renewed lease expired")
@@ -217,8 +239,8 @@ func inSeconds(d time.Duration) string {
 	return d.Round(time.Millisecond).String()
 }
 
-// matrixTable returns the results, which are keyed by cell name, as Markdown.
-func matrixTable(results map[string]*cellResult) string {
+// matrixTable returns the median of each cell's results as Markdown.
+func matrixTable(results matrixResults) string {
 	var text strings.Builder
 	row := func(columns ...string) { fmt.Fprintf(&text, "| %s |\n", strings.Join(columns, " | ")) }
 	text.WriteString("Each value is kvd / etcd / the previous kvd. A dash means that it did not happen during the fault.\n\n")
@@ -230,9 +252,9 @@ func matrixTable(results map[string]*cellResult) string {
 		if !slices.ContainsFunc(cells, func(c matrixCell) bool { return results[c.String()] != nil }) {
 			continue
 		}
-		columns := results[cells[0].String()].columns()
+		columns := medianResult(results[cells[0].String()]).columns()
 		for _, control := range cells[1:] {
-			for i, theirs := range results[control.String()].columns() {
+			for i, theirs := range medianResult(results[control.String()]).columns() {
 				columns[i] += " / " + theirs
 			}
 		}
@@ -302,5 +324,22 @@ func TestMatrixRunsAreSummarizedByTheirMedians(t *testing.T) {
 	})
 	if got.gap != 2*time.Second || got.expiry != forever || !got.leaseSurvives || got.watchesDeliver || len(got.violations) != 1 {
 		t.Errorf("the summary is %s", got)
+	}
+}
+
+func TestMatrixDistinguishesARegressionFromChance(t *testing.T) {
+	sample := func(slow int) (runs []*cellResult) {
+		for i := range sampleSize {
+			runs = append(runs, &cellResult{latency: time.Millisecond})
+			if i < slow {
+				runs[i].latency = time.Duration(i+1) * time.Second
+			}
+		}
+		return runs
+	}
+	for _, test := range []struct{ slow, controlSlow, want int }{{4, 0, 1}, {7, 3, 1}, {4, 3, 0}, {1, 0, 0}} {
+		if worse := worseInMostPairs(sample(test.slow), sample(test.controlSlow), matrixFault{}); len(worse) != test.want {
+			t.Errorf("%d slow runs against %d: worse %q, want %d measures", test.slow, test.controlSlow, worse, test.want)
+		}
 	}
 }

@@ -2,6 +2,7 @@ package robust
 
 import (
 	"cmp"
+	"fmt"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -46,13 +47,25 @@ func (f matrixFault) cells() []matrixCell {
 	return cells
 }
 
-// matrixRuns returns a cell for each run. Runs that are compared are side by side, so that they meet
-// the same machine load.
-func matrixRuns() (runs []matrixCell) {
-	for _, f := range matrixFaults() {
-		runs = append(runs, slices.Repeat(f.cells(), f.runs())...)
+// selectedRuns returns n runs of each selected cell. Runs that are compared are side by side, so that
+// they meet the same machine load.
+func (f matrixFault) selectedRuns(selected *regexp.Regexp, n int) []matrixCell {
+	cells := slices.DeleteFunc(f.cells(), func(c matrixCell) bool { return !selected.MatchString(c.String()) })
+	return slices.Repeat(cells, n)
+}
+
+// matrixResults holds the result of each run, by the name of its cell.
+type matrixResults map[string][]*cellResult
+
+// disadvantages returns in what kvd is worse than the controls under a fault.
+func (m matrixResults) disadvantages(f matrixFault) (all []string) {
+	cells := f.cells()
+	for _, control := range cells[1:] {
+		for _, worse := range worseInMostPairs(m[cells[0].String()], m[control.String()], f) {
+			all = append(all, fmt.Sprintf("%s is worse than %s %s", cells[0], control.server, worse))
+		}
 	}
-	return runs
+	return all
 }
 
 // TestFaultMatrix runs clusters through the faults in matrix_faults_test.go. By default it runs a
@@ -69,50 +82,29 @@ func TestFaultMatrix(t *testing.T) {
 	pattern := os.Getenv("KVD_MATRIX")
 	timed := pattern != ""
 	selected := testkit.Value(regexp.Compile(cmp.Or(pattern, matrixSample)))(t)
-	var (
-		running sync.WaitGroup
-		mu      sync.Mutex
-		runs    = map[string][]*cellResult{}
-	)
-	// Cells mostly wait, so they do not take a slot of -parallel each.
-	parallel := 3
-	if timed {
-		parallel = 6
+	var runs []matrixCell
+	for _, f := range matrixFaults() {
+		runs = append(runs, f.selectedRuns(selected, f.runs())...)
 	}
-	slots := make(chan struct{}, testkit.Number(t, "KVD_MATRIX_PARALLEL", parallel))
-	for _, cell := range matrixRuns() {
-		if !selected.MatchString(cell.String()) {
-			continue
-		}
-		slots <- struct{}{}
-		running.Go(func() {
-			defer func() { <-slots }()
-			result := runCell(t, cell, timed)
-			mu.Lock()
-			defer mu.Unlock()
-			if result != nil {
-				runs[cell.String()] = append(runs[cell.String()], result)
-			}
-		})
-	}
-	running.Wait()
-	results := map[string]*cellResult{}
-	for name, all := range runs {
-		results[name] = medianResult(all)
-	}
-	if !slices.ContainsFunc(matrixRuns(), func(c matrixCell) bool { return selected.MatchString(c.String()) }) {
+	if len(runs) == 0 {
 		t.Fatalf("no cell matches %s", selected)
 	}
+	results := matrixResults{}
+	results.measure(t, runs, timed)
+	// Among hundreds of comparisons, some differ by chance. Those get a larger sample; no run is discarded.
+	for range 2 {
+		runs = nil
+		for _, f := range matrixFaults() {
+			if worse := results.disadvantages(f); len(worse) > 0 {
+				t.Logf("measuring again: %q", worse)
+				runs = append(runs, f.selectedRuns(selected, sampleSize)...)
+			}
+		}
+		results.measure(t, runs, timed)
+	}
 	for _, f := range matrixFaults() {
-		cells := f.cells()
-		for _, control := range cells[1:] {
-			ours, theirs := results[cells[0].String()], results[control.String()]
-			if ours == nil || theirs == nil {
-				continue
-			}
-			for _, worse := range ours.worseThan(theirs, f) {
-				t.Errorf("%s is worse than %s: %s", cells[0], control.server, worse)
-			}
+		for _, worse := range results.disadvantages(f) {
+			t.Error(worse)
 		}
 	}
 	if timed {
@@ -120,6 +112,33 @@ func TestFaultMatrix(t *testing.T) {
 		testkit.Must(t, os.MkdirAll(filepath.Dir(path), 0o755))
 		testkit.Must(t, os.WriteFile(path, []byte(matrixTable(results)), 0o644))
 	}
+}
+
+// measure runs the cells, and adds their results.
+func (m matrixResults) measure(t *testing.T, runs []matrixCell, timed bool) {
+	var (
+		running sync.WaitGroup
+		mu      sync.Mutex
+	)
+	// Cells mostly wait, so they do not take a slot of -parallel each.
+	parallel := 3
+	if timed {
+		parallel = 6
+	}
+	slots := make(chan struct{}, testkit.Number(t, "KVD_MATRIX_PARALLEL", parallel))
+	for _, cell := range runs {
+		slots <- struct{}{}
+		running.Go(func() {
+			defer func() { <-slots }()
+			result := runCell(t, cell, timed)
+			mu.Lock()
+			defer mu.Unlock()
+			if result != nil {
+				m[cell.String()] = append(m[cell.String()], result)
+			}
+		})
+	}
+	running.Wait()
 }
 
 // runCell runs a cell as a subtest. It returns nil if that was skipped or ended early.
