@@ -53,8 +53,8 @@ type comparisonFacts struct {
 	// further snapshots for the same process count as repeated.
 	snapshotReceiver  *kernel.Process
 	repeatedSnapshots int
-	// wasKilledWhileCutOff means that the watchdog last killed the member during a partition.
-	wasKilledWhileCutOff bool
+	// reconnectedAt has an entry for each peer ID whose stream has gone silent: when that peer was last heard again.
+	reconnectedAt map[string]time.Duration
 }
 
 // A host is a machine with kvd installed, and what the simulation knows about it.

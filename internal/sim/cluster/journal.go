@@ -69,14 +69,36 @@ func (j journal) read(line string) {
 	}
 }
 
+// reconnectionTime is how long after one direction of a link the other may still be reconnecting.
+const reconnectionTime = 2 * time.Second
+
+// logField returns the value of an unquoted field in a log line.
+func logField(line, name string) string {
+	_, rest, _ := strings.Cut(line, " "+name+"=")
+	value, _, _ := strings.Cut(rest, " ")
+	return strings.TrimSpace(value)
+}
+
 // countSituations keeps track of what a search needs in order to recognize known faults.
 func (j journal) countSituations(line string) {
 	w := j.world
 	switch {
 	case strings.Contains(line, "may be its own; remove those"):
 		w.count(plan.LearnersAreAmbiguous)
-	case strings.Contains(line, electedLine) && j.wasKilledWhileCutOff:
-		w.count(plan.LeadsAfterWatchdog)
+	case strings.Contains(line, "peer became inactive: no data within the read timeout"):
+		if j.reconnectedAt == nil {
+			j.reconnectedAt = map[string]time.Duration{}
+		}
+		j.reconnectedAt[logField(line, "remote-peer-id")] = 0
+	case strings.Contains(line, "peer became active"):
+		peer := logField(line, "remote-peer-id")
+		if at, wasSilent := j.reconnectedAt[peer]; wasSilent && at == 0 {
+			j.reconnectedAt[peer] = w.now()
+		}
+	case strings.Contains(line, "elected leader"):
+		if at, wasSilent := j.reconnectedAt[logField(line, "leader")]; wasSilent && (at == 0 || w.now()-at < reconnectionTime) {
+			w.count(plan.FollowsWhileReconnecting)
+		}
 	case strings.Contains(line, snapshotLine):
 		if j.snapshotReceiver == j.service.process {
 			j.repeatedSnapshots++

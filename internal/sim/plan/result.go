@@ -190,7 +190,6 @@ const (
 	LearnersAreAmbiguous = "autopilot cannot tell which learner belongs to a lost voter"
 	MemberIDsCollide     = "two member IDs end in the same 16 bits"
 	ClustersAreUnrelated = "the other cluster has another ID, and none of this one's hosts"
-	LeadsAfterWatchdog   = "a member becomes the leader after the watchdog has killed it during a partition"
 
-	WatchdogWithoutLeader = "the watchdog kills a member during a partition in which no other member leads"
+	FollowsWhileReconnecting = "a member without a leader hears from one while their silent streams are being replaced"
 )
