@@ -4,10 +4,12 @@ import (
 	"context"
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/internal/sim/plan"
@@ -145,10 +147,13 @@ func (m *meter) probeMembers() {
 func (m *meter) probeCluster() {
 	send := func(loss plan.Loss, timeout time.Duration, op clientv3.Op) {
 		least := m.overdue().revision
+		began := m.now()
 		m.requests.Go(func() {
 			ctx, cancel := context.WithTimeout(context.Background(), timeout)
 			defer cancel()
-			if response, err := m.balanced.Do(ctx, op); err != nil {
+			if response, err := m.balanced.Do(ctx, op); op.IsPut() && m.mayBeForwardedEarly(began, err) {
+				m.lose(plan.ForwardedEarly, nil, err)
+			} else if err != nil {
 				m.lose(loss, nil, err)
 			} else if op.IsGet() && response.Get().Header.Revision < least {
 				m.loseStaleRead(member.ID(response.Get().Header.MemberId))
@@ -160,6 +165,16 @@ func (m *meter) probeCluster() {
 	for range 2 {
 		send(plan.FailedBalanced, requestTimeout, clientv3.OpGet(probeKey, clientv3.WithSerializable()))
 	}
+}
+
+// mayBeForwardedEarly reports whether a write has timed out at a member, and was already waiting when a member found its
+// leader during a reconnection.
+func (m *meter) mayBeForwardedEarly(began time.Duration, err error) bool {
+	const serverTimeout = 7 * time.Second
+	timedOut := err != nil && strings.HasPrefix(err.Error(), rpctypes.ErrTimeout.Error()) // A cause may follow.
+	return timedOut && slices.ContainsFunc(m.hosts, func(h *host) bool {
+		return began < h.followedEarlyAt && m.now()-h.followedEarlyAt <= serverTimeout
+	})
 }
 
 func (m *meter) loseStaleRead(by member.ID) {

@@ -55,6 +55,8 @@ type comparisonFacts struct {
 	repeatedSnapshots int
 	// reconnectedAt has an entry for each peer ID whose stream has gone silent: when that peer was last heard again.
 	reconnectedAt map[string]time.Duration
+	// followedEarlyAt is when the member last found a leader while their streams were being replaced, or zero.
+	followedEarlyAt time.Duration
 }
 
 // A host is a machine with kvd installed, and what the simulation knows about it.

@@ -97,7 +97,7 @@ func (j journal) countSituations(line string) {
 		}
 	case strings.Contains(line, "elected leader"):
 		if at, wasSilent := j.reconnectedAt[logField(line, "leader")]; wasSilent && (at == 0 || w.now()-at < reconnectionTime) {
-			w.count(plan.FollowsWhileReconnecting)
+			j.followedEarlyAt = w.now()
 		}
 	case strings.Contains(line, snapshotLine):
 		if j.snapshotReceiver == j.service.process {

@@ -114,6 +114,7 @@ const (
 	FailedReads    Loss = "failed reads at single members"
 	FailedBalanced Loss = "failed reads with all endpoints"
 	FailedPatient  Loss = "failed writes with a long deadline"
+	ForwardedEarly Loss = "timeouts of writes that were forwarded during a reconnection"
 	StaleReads     Loss = "stale reads at running members"
 	StaleAtStart   Loss = "stale reads at starting members"
 	StaleNoLeader  Loss = "stale reads before there is a leader"
@@ -125,7 +126,7 @@ const (
 // Losses returns all losses. One that can cause another comes before it.
 func Losses() []Loss {
 	return []Loss{
-		Outage, Leaderless, ExtraSnapshots, Lagging, FailedWrites, FailedReads, FailedBalanced, FailedPatient,
+		Outage, Leaderless, ExtraSnapshots, Lagging, FailedWrites, FailedReads, FailedBalanced, FailedPatient, ForwardedEarly,
 		StaleReads, StaleAtStart, StaleNoLeader, StaleImpaired, LostLeases, LostWatches,
 	}
 }
@@ -190,6 +191,4 @@ const (
 	LearnersAreAmbiguous = "autopilot cannot tell which learner belongs to a lost voter"
 	MemberIDsCollide     = "two member IDs end in the same 16 bits"
 	ClustersAreUnrelated = "the other cluster has another ID, and none of this one's hosts"
-
-	FollowsWhileReconnecting = "a member without a leader hears from one while their silent streams are being replaced"
 )

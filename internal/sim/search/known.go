@@ -31,7 +31,7 @@ func knownFaults() []knownFault {
 		{"Last voter stranded", "^no leader elected: the last voter needs the vote of a removed member", nil},
 		{"Stale reads without quorum", worse + string(plan.StaleNoLeader), nil},
 		{"Stale reads at an impaired member", worse + string(plan.StaleImpaired), nil},
-		{"Waiting writes after a partition", worse + string(plan.FailedPatient), []string{plan.FollowsWhileReconnecting}},
+		{"Waiting writes after a partition", worse + string(plan.ForwardedEarly), nil},
 	}
 }
 
