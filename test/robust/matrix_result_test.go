@@ -132,21 +132,26 @@ func (r *cellResult) missedGuarantees(f matrixFault) (missed failedChecks) {
 	return missed
 }
 
-// worseInMostPairs compares each run with each of a control's, and returns the measures that are worse in most pairs.
-// Medians would not do: if a fault has two equally likely outcomes, the medians of one server differ half of the time.
-func worseInMostPairs(runs, controlRuns []*cellResult, f matrixFault) (worse failedChecks) {
-	found := map[string][]string{}
-	for _, r := range runs {
-		for _, control := range controlRuns {
-			for _, description := range r.worseThan(control, f) {
-				measure, _, _ := strings.Cut(description, ":")
-				found[measure] = append(found[measure], description)
+// worseInPairs compares each run with each of a control's. It returns the measures for which the worse pairs outnumber the
+// better ones by over a third of all pairs. Medians would not do: if a fault has two equally likely outcomes, the medians
+// of one server differ half of the time.
+func worseInPairs(runs, controlRuns []*cellResult, f matrixFault) (worse failedChecks) {
+	byMeasure := func(these, those []*cellResult) map[string][]string {
+		found := map[string][]string{}
+		for _, r := range these {
+			for _, other := range those {
+				for _, description := range r.worseThan(other, f) {
+					measure, _, _ := strings.Cut(description, ":")
+					found[measure] = append(found[measure], description)
+				}
 			}
 		}
+		return found
 	}
-	pairs := len(runs) * len(controlRuns)
-	for _, descriptions := range found {
-		worse.check(2*len(descriptions) <= pairs, "in %d of %d pairs of runs, such as %s", len(descriptions), pairs, descriptions[0])
+	pairs, better := len(runs)*len(controlRuns), byMeasure(controlRuns, runs)
+	for measure, found := range byMeasure(runs, controlRuns) {
+		worse.check(3*(len(found)-len(better[measure])) <= pairs, "in %d of %d pairs of runs, and better in %d; for example, %s",
+			len(found), pairs, len(better[measure]), found[0])
 	}
 	return worse
 }
@@ -329,16 +334,16 @@ func TestMatrixRunsAreSummarizedByTheirMedians(t *testing.T) {
 
 func TestMatrixDistinguishesARegressionFromChance(t *testing.T) {
 	sample := func(slow int) (runs []*cellResult) {
-		for i := range sampleSize {
+		for i := range 29 {
 			runs = append(runs, &cellResult{latency: time.Millisecond})
 			if i < slow {
-				runs[i].latency = time.Duration(i+1) * time.Second
+				runs[i].latency = time.Second
 			}
 		}
 		return runs
 	}
-	for _, test := range []struct{ slow, controlSlow, want int }{{4, 0, 1}, {7, 3, 1}, {4, 3, 0}, {1, 0, 0}} {
-		if worse := worseInMostPairs(sample(test.slow), sample(test.controlSlow), matrixFault{}); len(worse) != test.want {
+	for _, test := range []struct{ slow, controlSlow, want int }{{10, 0, 1}, {19, 8, 1}, {29, 15, 1}, {16, 13, 0}, {1, 0, 0}} {
+		if worse := worseInPairs(sample(test.slow), sample(test.controlSlow), matrixFault{}); len(worse) != test.want {
 			t.Errorf("%d slow runs against %d: worse %q, want %d measures", test.slow, test.controlSlow, worse, test.want)
 		}
 	}

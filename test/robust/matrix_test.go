@@ -61,7 +61,7 @@ type matrixResults map[string][]*cellResult
 func (m matrixResults) disadvantages(f matrixFault) (all []string) {
 	cells := f.cells()
 	for _, control := range cells[1:] {
-		for _, worse := range worseInMostPairs(m[cells[0].String()], m[control.String()], f) {
+		for _, worse := range worseInPairs(m[cells[0].String()], m[control.String()], f) {
 			all = append(all, fmt.Sprintf("%s is worse than %s %s", cells[0], control.server, worse))
 		}
 	}
