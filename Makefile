@@ -331,7 +331,7 @@ fuzz: ## run each fuzz target on FUZZTIME (5000x) inputs, or FUZZFILES (300x) if
 
 .PHONY: explore
 explore: build oracle etcdctl34 etcd34 etcd35 releases ## run the randomized tests with new seeds for FOR (10m, or "once" for one round), or until one fails
-	@$(ORACLE_ENV) tools/explore $(or $(FOR),10m)
+	@$(BUILT) $(ORACLE_ENV) tools/explore $(or $(FOR),10m)
 
 .PHONY: churn
 churn: build ## run EVENTS (200) random failures against a self-healing cluster; OLD_KVD names an older kvd to upgrade from; needs root
