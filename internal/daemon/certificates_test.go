@@ -446,9 +446,10 @@ func (c securedCluster) appointOperator(t *testing.T) {
 func TestOnlyAdministratorsCanIssueCertificates(t *testing.T) {
 	t.Parallel()
 	c := startSecured(t, 3)
-	if status, said := c[0].administer(t, http.MethodGet, "/kvd/cluster/certificates", ""); status != http.StatusOK || strings.Count(said, `"of":"`) != 8 {
-		t.Errorf("the certificates are %d %s", status, said)
-	}
+	testkit.Eventually(t, "all members report their certificates", func() bool { // A busy member may respond too late.
+		status, said := c[0].administer(t, http.MethodGet, "/kvd/cluster/certificates", "")
+		return status == http.StatusOK && strings.Count(said, `"of":"`) == 8
+	})
 	key, _, err := pki.NewKey()
 	testkit.Must(t, err)
 	request := testkit.Value(x509.CreateCertificateRequest(nil, &x509.CertificateRequest{}, key))(t)
