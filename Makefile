@@ -385,11 +385,11 @@ release-files:
 	packaging/assemble $(DIST)/$(HOST) $(DIST)/made
 
 .PHONY: package
-package: release-files ## build deb and rpm packages for ARCHES (amd64 arm64) into DIST (dist); VERSION overrides the version
-	@rm -f $(DIST)/kvd[_-]*.deb $(DIST)/kvd[_-]*.rpm
-	@set -e; for arch in $(ARCHES); do for kind in deb rpm; do \
-		ARCH=$$arch DIST=$(DIST) $(GO) tool -modfile=tools/nfpm/go.mod nfpm package --config $(DIST)/made/nfpm.yaml --packager $$kind --target $(DIST)/; \
-	done; done
+package: release-files ## build the deb and rpm packages kvd and kvctl for ARCHES (amd64 arm64) into DIST (dist); VERSION overrides the version
+	@rm -f $(DIST)/kvd[_-]*.deb $(DIST)/kvd[_-]*.rpm $(DIST)/kvctl_*.deb $(DIST)/kvctl-*.rpm
+	@set -e; for arch in $(ARCHES); do for kind in deb rpm; do for config in nfpm nfpm-kvctl; do \
+		ARCH=$$arch DIST=$(DIST) $(GO) tool -modfile=tools/nfpm/go.mod nfpm package --config $(DIST)/made/$$config.yaml --packager $$kind --target $(DIST)/; \
+	done; done; done
 
 .PHONY: image
 image: release-files ## build the container image for ARCHES (amd64 arm64) into DIST (dist), named IMAGE (localhost/kvd)
@@ -440,7 +440,7 @@ system-packages: $(OLDER) $(UNCOORDINATED)
 	mkdir -p $(DIST) && rm -rf $(DIST)/previous $(DIST)/uncoordinated $(DIST)/system
 	cp -r $(OLDER) $(DIST)/previous && cp -r $(UNCOORDINATED) $(DIST)/uncoordinated
 ifdef PACKAGED
-	mkdir $(DIST)/system && cp $(DIST)/kvd_*_$(ARCH).deb $(DIST)/kvd-*.$(if $(filter amd64,$(ARCH)),x86_64,aarch64).rpm $(DIST)/system/
+	mkdir $(DIST)/system && cp $(DIST)/kv*_$(ARCH).deb $(DIST)/kv*.$(if $(filter amd64,$(ARCH)),x86_64,aarch64).rpm $(DIST)/system/
 else
 	$(MAKE) package ARCHES=$(ARCH) DIST=$(DIST)/system
 endif

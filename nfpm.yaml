@@ -17,12 +17,15 @@ description: |
   and flags of etcd 3.7. It is designed to run as a systemd service. This
   package also includes kvctl, the command-line client.
 license: Apache-2.0
+conflicts: [kvctl]
 overrides:
   deb:
     # libc6 is needed only for the loader of position-independent executables.
     # A container without systemd can use the standalone tools that postinst calls.
     # systemd has no minimum version, because it ignores unit settings that it does not know.
     depends: [libc6, systemd | systemd-standalone-sysusers, systemd | systemd-standalone-tmpfiles]
+    # In an rpm, "replaces" would install the server on every client at its next upgrade.
+    replaces: [kvctl]
     scripts:
       postinstall: packaging/deb/postinst
       preremove: packaging/deb/prerm
@@ -58,6 +61,9 @@ contents:
   - {src: systemd/kvd-backup.timer, dst: /usr/lib/systemd/system/kvd-backup.timer, file_info: {mode: 0644}}
   - {src: systemd/kvd-backup@.service, dst: /usr/lib/systemd/system/kvd-backup@.service, file_info: {mode: 0644}}
   - {src: systemd/kvd-backup@.timer, dst: /usr/lib/systemd/system/kvd-backup@.timer, file_info: {mode: 0644}}
+  - {src: systemd/kvd-renew@.service, dst: /usr/lib/systemd/system/kvd-renew@.service, file_info: {mode: 0644}}
+  - {src: systemd/kvd-renew@.timer, dst: /usr/lib/systemd/system/kvd-renew@.timer, file_info: {mode: 0644}}
+  - {dst: /etc/kvctl, type: dir, file_info: {mode: 0755}}
   - {src: ../../../bin/kvd, dst: /usr/lib/systemd/system-generators/kvd-generator, type: symlink, file_info: {mode: 0777}}
   - {src: systemd/system-preset/80-kvd.preset, dst: /usr/lib/systemd/system-preset/80-kvd.preset, file_info: {mode: 0644}}
   - {src: packaging/needrestart.conf, dst: /etc/needrestart/conf.d/kvd.conf, type: config|noreplace, file_info: {mode: 0644}}

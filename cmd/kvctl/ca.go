@@ -103,7 +103,9 @@ The first 8 digits of the serial number are enough. "kvctl cluster certificates"
 users and serial numbers.
 
 All members reject a revoked certificate and close the connections that use it. A member
-that is down applies the revocation when it comes back. The user is not deleted.
+that is down applies the revocation when it comes back. The user and its password remain.
+
+Revoking a renewable certificate revokes its key, and thus every certificate for that key.
 
 If the private key may be compromised, delete the key file before you issue a new
 certificate, because "kvctl client-certificate" reuses an existing key.`,
@@ -115,19 +117,29 @@ certificate, because "kvctl client-certificate" reuses an existing key.`,
 			if err != nil {
 				return err
 			}
-			revoked, err := s.caClient().Revoke(args[0])
+			revoked, err := s.caClient().Revoke(args[0], s.Timeout/2)
 			if err != nil {
 				return err
 			}
-			for _, e := range revoked {
-				expiry := e.NotAfter.Local().Format(time.DateTime)
-				if err := s.printLine("Revoked: %s, until %s, serial %s", e.Of, expiry, e.Serial); err != nil {
-					return err
-				}
-			}
-			return nil
+			return printRevocations(s, revoked)
 		}),
 	}
+}
+
+func printRevocations(s *session, revoked []adminclient.Revocation) error {
+	var pending []string
+	for _, r := range revoked {
+		pending = r.Pending
+		if err := s.printLine("Revoked: %s, until %s, serial %s", r.Of, r.NotAfter.Local().Format(time.DateTime), r.Serial); err != nil {
+			return err
+		}
+	}
+	if len(pending) > 0 {
+		s.warnf("Warning: these members have not confirmed the revocation: %s. A signer with quorum keeps sending it; "+
+			"repeat this command in a minute to check.\n", strings.Join(pending, ", "))
+	}
+	s.printHint(`the user's password and any other certificates still work; see "kvctl user passwd" and "kvctl user delete"`)
+	return nil
 }
 
 func newRotateCommand(p *program) *cobra.Command {
@@ -212,6 +224,8 @@ func rotate(ctx context.Context, s *session, now bool) error {
 // so that a "yes" that comes too late does not lock out every client.
 func confirmRotation(ctx context.Context, s *session, plan adminclient.RotationPlan, now bool) error {
 	cutOff := paragraph("These users lose access until you issue new certificates:", plan.CutOff.Users) +
+		paragraph("These certificates stop working, and their keys have no new ones:",
+			slices.Concat(plan.CutOff.RenewableKeys, plan.CutOff.OrdinaryKeys)) +
 		paragraph("These clients are cut off until they load new files:", describeClients(plan.CutOff.Clients)) +
 		paragraph("Other clients may be cut off too, as is every member that is down:", plan.CutOff.Unknown)
 	action := "This command starts a new rotation, in which every client needs a new certificate."
@@ -326,8 +340,12 @@ func describeWait(r adminclient.Rotation) string {
 		for _, user := range r.Users {
 			text += "\n  kvctl client-certificate " + escaped(user)
 		}
+		text += "\n\nRepeat each certificate's other flags too, such as --renewable and --ttl."
 		text += "\n\nIf a user is deleted or no longer needed, run instead: kvctl cluster revoke USER"
 	}
+	text += paragraph("The rotation waits for these renewable keys. Reissue their certificates, or run: kvctl cluster revoke SERIAL",
+		r.RenewableKeys)
+	text += paragraph("The rotation does not wait for these keys. Reissue their certificates if they are still in use:", r.OrdinaryKeys)
 	text += describeOldClients(r.Clients)
 	if len(r.Unknown) > 0 {
 		text += paragraph("The rotation cannot end automatically while the clients of a member are unknown:", r.Unknown)

@@ -140,11 +140,11 @@ func (o *exportOptions) run(s *session) error {
 			return err
 		}
 	}
-	files, err := s.caClient().IssueClient(out, o.user, defaultClientValidity)
+	files, err := s.caClient().IssueClient(out, o.user, defaultClientValidity, out.HasRenewable(o.user))
 	if err != nil {
 		return withFileExitCode(err)
 	}
-	defer s.adviseRestart(files)
+	defer s.adviseDeployment(files)
 	endpoints, err := s.clientURLs()
 	if err != nil {
 		return err

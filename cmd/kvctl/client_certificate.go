@@ -4,19 +4,21 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/client/apiclient"
+	"kvd/internal/client/certdir"
 	"kvd/internal/pki/adminclient"
 )
 
-// defaultClientValidity is the default lifetime of a client certificate. Client certificates are
-// not renewed automatically.
+// defaultClientValidity is the default lifetime of a client certificate.
 const defaultClientValidity = 365 * 24 * time.Hour
 
 // clientCertificateOptions holds the flags of "client-certificate".
@@ -26,6 +28,9 @@ type clientCertificateOptions struct {
 	life    time.Duration
 	purpose string
 	sealed  bool
+
+	renewable bool
+	renew     bool
 }
 
 func newClientCertificateCommand(p *program) *cobra.Command {
@@ -40,13 +45,31 @@ The command writes NAME.crt, NAME.key and ca.crt, readable only by their owner. 
 again to renew the certificate. Renewal keeps the private key, and the owner and mode of
 the files. Restart the application afterward, because many read the files only once.
 
+With --renewable, the application's host can renew the certificate itself. Copy the
+directory to /etc/kvctl/NAME there, and enable kvd-renew@NAME.timer. That timer runs this
+command with --renew and without NAME every hour, so choose a --ttl of at least a day. After
+half of its lifetime, the certificate is replaced by one with the same key, user and
+lifetime. A stolen renewable key works until you revoke it, so do not give one to a person.
+
+--renewable and --for=kvctl also write the file "endpoints", so that "kvctl --context" can
+use the directory.
+
 The certificate authenticates gRPC requests, which etcd clients use. While authentication
 is enabled, kvd rejects the certificate in HTTP/JSON requests. Clients such as curl and
 Patroni must then also log in with a password. Set one with "kvctl user passwd NAME".`,
 		Example: `  kvctl client-certificate app --role=app --dir=/etc/app
+  kvctl client-certificate app --role=app --renewable --dir=app
+  kvctl client-certificate --renew --dir=/etc/kvctl/app
+  kvctl client-certificate alice --role=root --for=kvctl --dir=production
   kvctl client-certificate kubernetes --for=kubernetes --dir=/etc/kubernetes/pki/etcd`,
 		GroupID: groupAuth,
 		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
+			if o.renew {
+				return renewCertificate(p, cmd, args, o.dir)
+			}
+			if !cmd.Flags().Changed("renewable") && len(args) == 1 && !o.sealed {
+				o.renewable = adminclient.OutputDir(o.dir).HasRenewable(args[0])
+			}
 			if err := o.check(args); err != nil {
 				return cli.Fail(cli.ExitBadArgs, err)
 			}
@@ -60,10 +83,13 @@ Patroni must then also log in with a password. Set one with "kvctl user passwd N
 	cmd.Flags().StringVar(&o.dir, "dir", ".", "directory for the output files")
 	cmd.Flags().StringVar(&o.role, "role", "", "role to grant to the user")
 	cmd.Flags().DurationVar(&o.life, "ttl", defaultClientValidity, "lifetime of the certificate")
-	cmd.Flags().StringVar(&o.purpose, "for", "", "also print the flags for this client: etcdctl or kubernetes")
+	cmd.Flags().StringVar(&o.purpose, "for", "", "also print the flags for this client: kvctl, etcdctl or kubernetes")
 	cmd.Flags().BoolVar(&o.sealed, "systemd", false,
 		"write the key as an encrypted systemd credential that only units on this host can read")
-	_ = cmd.RegisterFlagCompletionFunc("for", cli.OneOf("etcdctl", kubernetes)) // the flag is declared above
+	cmd.Flags().BoolVar(&o.renewable, "renewable", false,
+		"let the holder of the key renew the certificate (the default if it replaces a renewable one)")
+	cmd.Flags().BoolVar(&o.renew, "renew", false, "renew the certificate in --dir if it is due; works on any host")
+	_ = cmd.RegisterFlagCompletionFunc("for", cli.OneOf("kvctl", "etcdctl", kubernetes)) // the flag is declared above
 	return cmd
 }
 
@@ -78,13 +104,46 @@ func (o *clientCertificateOptions) check(args []string) error {
 	if o.life <= 0 {
 		errs = append(errs, fmt.Errorf("--ttl=%v: the lifetime must be positive", o.life))
 	}
-	if o.purpose != "" && o.purpose != "etcdctl" && o.purpose != kubernetes {
-		errs = append(errs, fmt.Errorf("--for=%s: must be etcdctl or %s", o.purpose, kubernetes))
+	if !slices.Contains([]string{"", "kvctl", "etcdctl", kubernetes}, o.purpose) {
+		errs = append(errs, fmt.Errorf("--for=%s: must be etcdctl or %s, or kvctl for a context", o.purpose, kubernetes))
 	}
 	if o.purpose != "" && o.sealed {
 		errs = append(errs, errors.New("--for cannot be used with --systemd, because the printed flags need an unencrypted key file"))
 	}
+	if o.renewable && o.sealed {
+		errs = append(errs, errors.New("--renewable cannot be used with --systemd, because the renewal needs an unencrypted key file"))
+	}
 	return errors.Join(errs...)
+}
+
+// renewCertificate implements --renew. It ignores the environment, because the directory names the cluster.
+func renewCertificate(p *program, cmd *cobra.Command, args []string, dir string) error {
+	var surplus []string
+	cmd.Flags().Visit(func(f *pflag.Flag) {
+		if !slices.Contains([]string{"renew", "dir", "command-timeout"}, f.Name) {
+			surplus = append(surplus, "--"+f.Name)
+		}
+	})
+	surplus = append(surplus, args...)
+	if len(surplus) > 0 {
+		return cli.Failf(cli.ExitBadArgs, "--renew takes the user and the cluster from --dir, so omit %s; "+
+			"to issue a renewable certificate, use --renewable", strings.Join(surplus, " and "))
+	}
+	if err := cli.CheckPaths(cmd, args, p.getenv); err != nil {
+		return err
+	}
+	ctx, cancel := cli.InterruptContext()
+	defer cancel()
+	r, err := certdir.Renew(ctx, dir, p.globals.commandTimeout)
+	if err != nil {
+		return err
+	}
+	expiry := r.NotAfter.Local().Format(time.DateTime)
+	if r.Renewed {
+		return p.printLine("Renewed the certificate for %s. It is valid until %s.", r.User, expiry)
+	}
+	return p.printLine("The certificate for %s is valid until %s, and will be renewed after %s.",
+		r.User, expiry, r.DueAt().Local().Format(time.DateTime))
 }
 
 func (o *clientCertificateOptions) run(s *session, user string) error {
@@ -95,13 +154,19 @@ func (o *clientCertificateOptions) run(s *session, user string) error {
 	if err != nil {
 		return withFileExitCode(err)
 	}
+	dir := &certdir.Dir{Path: string(out), User: user}
+	if o.writesContext() && !out.HasRenewable(user) {
+		if err := dir.CheckExclusive(); err != nil {
+			return cli.Fail(cli.ExitBadArgs, err)
+		}
+	}
 	if err := s.call(func(ctx context.Context, c *clientv3.Client) error { return o.ensureUser(ctx, c, user) }); err != nil {
 		return err
 	}
 	if o.sealed {
 		return o.seal(s, out, user)
 	}
-	files, err := s.caClient().IssueClient(out, user, o.life)
+	files, err := s.caClient().IssueClient(out, user, o.life, o.renewable)
 	if err != nil {
 		return withFileExitCode(err)
 	}
@@ -110,18 +175,40 @@ func (o *clientCertificateOptions) run(s *session, user string) error {
 	if err != nil {
 		return err
 	}
-	s.adviseRestart(files)
-	if o.purpose == "" {
+	s.adviseDeployment(files)
+	if o.purpose == "" && !o.renewable {
 		return nil
 	}
-	endpoints, err := s.clientURLs()
+	dir.Endpoints, err = s.clientURLs()
 	if err != nil {
 		return err
 	}
-	if o.purpose == kubernetes {
-		return s.printLine("kube-apiserver:\n\n%s", kubernetesFlags(files, endpoints))
+	if o.writesContext() {
+		if err := dir.SaveEndpoints(); err != nil {
+			return cli.Fail(cli.ExitIO, err)
+		}
 	}
-	return s.printLine("etcdctl:\n\n%s", etcdctlFlags(files, endpoints))
+	return s.printLine("%s", o.instructions(files, dir))
+}
+
+func (o *clientCertificateOptions) writesContext() bool { return o.renewable || o.purpose == "kvctl" }
+
+// instructions says how to use the files.
+func (o *clientCertificateOptions) instructions(files *adminclient.ClientFiles, dir *certdir.Dir) string {
+	var paragraphs []string
+	switch o.purpose {
+	case kubernetes:
+		paragraphs = append(paragraphs, "kube-apiserver:\n\n"+kubernetesFlags(files, dir.Endpoints))
+	case "etcdctl":
+		paragraphs = append(paragraphs, "etcdctl:\n\n"+etcdctlFlags(files, dir.Endpoints))
+	case "kvctl":
+		paragraphs = append(paragraphs, "Copy the directory to ~/.config/kvctl/NAME, and run:\n\n  kvctl --context=NAME status\n")
+	}
+	if o.renewable {
+		paragraphs = append(paragraphs, "For automatic renewal, copy the directory to "+certdir.SystemParent+
+			"/NAME on the application's host, and run:\n\n  systemctl enable --now kvd-renew@NAME.timer\n")
+	}
+	return strings.Join(paragraphs, "\n")
 }
 
 // ensureUser creates the user with the role that the flags select.
@@ -149,15 +236,19 @@ func (o *clientCertificateOptions) seal(s *session, out adminclient.OutputDir, u
 	if err != nil {
 		return withFileExitCode(err)
 	}
-	defer s.adviseRestart(files)
+	defer s.adviseDeployment(files)
 	return s.printLine("Certificate for %s, valid until %s.\nAdd these lines to the application's unit. "+
 		"The files appear in $CREDENTIALS_DIRECTORY.\n\n"+
 		"  LoadCredential=%[1]s.crt:%[3]s\n  LoadCredential=ca.crt:%[4]s\n  LoadCredentialEncrypted=%[1]s.key:%[5]s\n",
 		user, files.NotAfter.Local().Format(time.DateTime), files.Cert, files.CA, files.Key)
 }
 
-// adviseRestart says what a renewal leaves to the operator.
-func (s *session) adviseRestart(files *adminclient.ClientFiles) {
+// adviseDeployment says what the replacement of a certificate leaves to the operator.
+func (s *session) adviseDeployment(files *adminclient.ClientFiles) {
+	if files.KeyWasRevoked {
+		s.warnf("Warning: an earlier certificate for %s is revoked. If that key has leaked, revoke the new certificate too, "+
+			"empty the key file, and repeat this command.\n", files.Key)
+	}
 	if files.Renewed {
 		s.warnf("Restart the applications that use these files. To see which certificates are in use, run: kvctl cluster certificates\n")
 	}

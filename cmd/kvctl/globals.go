@@ -12,6 +12,7 @@ import (
 
 // globals holds the flags that every command accepts.
 type globals struct {
+	context         string
 	endpoints       []string
 	dialTimeout     time.Duration
 	commandTimeout  time.Duration
@@ -39,6 +40,8 @@ type globals struct {
 func (g *globals) bind(root *cobra.Command) {
 	fs := root.PersistentFlags()
 	fs.StringSliceVar(&g.endpoints, "endpoints", []string{defaultEndpoint}, "gRPC endpoints")
+	fs.StringVar(&g.context, contextFlag, "",
+		"directory with the endpoints and TLS files: a path, or a name in ~/.config/kvctl or /etc/kvctl")
 	fs.BoolVar(&g.debug, "debug", false, "write client debug logs to standard error")
 	fs.StringVarP(&g.format, "write-out", "w", "simple", "output format (fields, json, protobuf, simple, table)")
 	fs.BoolVar(&g.hex, "hex", false, "print byte strings and IDs in hexadecimal")
@@ -90,6 +93,9 @@ func fromEnvironment(fs *pflag.FlagSet, environ []string) (unknown []string, err
 		known[prefix+"WATCH_KEY"], known[prefix+"WATCH_RANGE_END"] = true, true
 	}
 	fs.VisitAll(func(f *pflag.Flag) {
+		if f.Name == contextFlag {
+			return
+		}
 		given := f.Changed
 		for _, prefix := range envPrefixes {
 			name := envName(prefix, f.Name)

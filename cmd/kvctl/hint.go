@@ -156,6 +156,8 @@ func (s *session) hintForTimeout(err error, flag string, limit time.Duration) st
 	}
 	where := strings.Join(s.Spec.Endpoints, ", ")
 	switch {
+	case s.hasExpiredCertificate && (cause != "" || errors.Is(err, context.DeadlineExceeded)):
+		return "replace the expired client certificate; with the built-in CA, run \"kvctl client-certificate\" on a signer"
 	case strings.Contains(cause, "missing port in address"), strings.Contains(cause, "unknown port"):
 		return fmt.Sprintf("invalid endpoint in %s; use host:port, http://host:port or https://host:port (the default port is 2379)", where)
 	case strings.Contains(cause, apiclient.ErrSocketDenied.Error()):
@@ -217,7 +219,7 @@ var clusterFlags = []string{"endpoints", "discovery-srv", "discovery-srv-name"}
 // both a flag and its variable.
 func connectionWordsOf(fs *pflag.FlagSet, getenv func(string) string) (w connectionWords) {
 	for _, name := range slices.Concat(clusterFlags, []string{
-		"cacert", "cert", "key", "user", "insecure-transport", "insecure-discovery", "insecure-skip-tls-verify",
+		contextFlag, "cacert", "cert", "key", "user", "insecure-transport", "insecure-discovery", "insecure-skip-tls-verify",
 	}) {
 		f := fs.Lookup(name)
 		if f == nil || !f.Changed {

@@ -64,9 +64,9 @@ func TestTheReferenceIsCurrent(t *testing.T) {
 // storage engine, consensus or API layers; storage/vfs only wraps the operating system's files.
 var clientPackages = strings.Fields(`
 	api/usage base/atomicfile base/clock base/etcdversion base/manual base/prose base/roff base/table base/terminal
-	base/terminal/progress base/textfile base/userpath base/wire client/apiclient client/browse client/keys
+	base/terminal/progress base/textfile base/userpath base/wire client/apiclient client/browse client/certdir client/keys
 	client/loadtest client/mirror client/snapshotfile client/subprocess client/txnsyntax cluster/kvhash cluster/procedure cluster/quorum
-	cluster/restart/rolling doctor doctor/notice doctor/support doctor/symptom pki/adminclient pki/parentca storage/vfs
+	cluster/restart/rolling doctor doctor/notice doctor/support doctor/symptom pki/adminclient pki/clientcert pki/parentca storage/vfs
 	transport/httpproxy transport/localhost`)
 
 // TestKvctlDoesNotLinkTheServer follows all imports, so that an allowed package cannot pull in the server.

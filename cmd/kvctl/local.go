@@ -22,7 +22,7 @@ const defaultEndpoint = "127.0.0.1:2379"
 // flag disables the automatic choice of the socket.
 func wantsLocalMember(flags *pflag.FlagSet) bool {
 	return !slices.ContainsFunc([]string{
-		"endpoints", "discovery-srv", "cacert", "cert", "key", "insecure-skip-tls-verify", "insecure-transport",
+		contextFlag, "endpoints", "discovery-srv", "cacert", "cert", "key", "insecure-skip-tls-verify", "insecure-transport",
 	}, func(name string) bool { return flags.Lookup(name).Changed })
 }
 
@@ -30,13 +30,30 @@ func wantsLocalMember(flags *pflag.FlagSet) bool {
 var errNoLocalEndpoint = errors.New("this host does not hold the CA keys; run the command on the host where \"kvd cluster create\" ran " +
 	"(a manually configured cluster has no built-in CA)")
 
+// askLocal is like apiclient.AskLocal, but sends nothing if the command line may name another cluster than the local
+// member's.
+func (s *session) askLocal(method, path string, request any) (status int, body []byte, err error) {
+	if s.mayNameOtherCluster {
+		if err := s.CheckLocalCluster(); errors.Is(err, apiclient.ErrNotLocalCluster) {
+			return 0, nil, cli.Failf(cli.ExitBadArgs, "%w; run it on a member's host without network endpoints, "+
+				"or specify the socket of an instance (--endpoints=unix:///run/kvd-NAME/kvd.sock)", err)
+		} else if err != nil {
+			return 0, nil, err
+		}
+		s.mayNameOtherCluster = false
+	}
+	ctx, cancel := s.Context()
+	defer cancel()
+	return apiclient.AskLocal(ctx, s.Socket(), method, path, request)
+}
+
 // callLocalAPI sends a JSON request to the admin API on the local member's socket and decodes the
 // response.
 func (s *session) callLocalAPI(method, path string, req, response any) error {
-	ctx, cancel := s.Context()
-	defer cancel()
-	status, body, err := apiclient.AskLocal(ctx, s.Socket(), method, path, req)
+	status, body, err := s.askLocal(method, path, req)
 	switch {
+	case errors.Is(err, apiclient.ErrNotLocalCluster):
+		return err
 	case err != nil:
 		return &cli.Error{
 			Code: cli.ExitBadConnection, Err: fmt.Errorf("contact the local member: %w", err),

@@ -34,6 +34,10 @@ type program struct {
 
 	progress func(step string, done, total int64) // draws on the terminal; nil if there is none
 
+	// prepare sets these fields.
+	hasExpiredCertificate bool
+	mayNameOtherCluster   bool // the endpoints are not yet known to belong to the local member's cluster
+
 	globals globals
 	outcome error // the command's error, which bypasses cobra; see run
 }
@@ -197,7 +201,7 @@ func newRootCommand(p *program, only string) *cobra.Command {
 		Long: `kvctl is the command-line client for kvd. It also works with any other server that
 implements the etcd v3 API.
 
-Every global flag can be set with an environment variable. For example, --command-timeout
+Every global flag except --context has an environment variable. For example, --command-timeout
 is read from KVCTL_COMMAND_TIMEOUT or, if that is not set, from ETCDCTL_COMMAND_TIMEOUT.
 `,
 		SilenceErrors: true,

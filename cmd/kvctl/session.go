@@ -77,7 +77,7 @@ func (p *program) prepare(cmd *cobra.Command, views ...view) (*session, error) {
 		return nil, err
 	}
 	args := cmd.Flags().Args()
-	if err := cmp.Or(cli.CheckArguments(cmd, args), cli.CheckPaths(cmd, args, p.getenv)); err != nil {
+	if err := cmp.Or(cli.CheckArguments(cmd, args), cli.CheckPaths(cmd, args, p.getenv), p.applyContext(inherited)); err != nil {
 		return nil, err
 	}
 	s := newSession(p)
@@ -99,6 +99,9 @@ func (p *program) prepare(cmd *cobra.Command, views ...view) (*session, error) {
 	if err != nil {
 		return nil, err
 	}
+	_, namesSocket := s.GivenSocket()
+	p.mayNameOtherCluster = !namesSocket && slices.ContainsFunc([]string{contextFlag, "endpoints", "discovery-srv"}, inherited.Changed)
+	p.hasExpiredCertificate = p.checkOwnCertificate(time.Now())
 	return s, nil
 }
 
@@ -256,7 +259,9 @@ func (p *program) logGRPC(fs *pflag.FlagSet) {
 	}
 	p.grpcLog(grpclog.NewLoggerV2WithVerbosity(p.errs, p.errs, p.errs, 4))
 	fs.VisitAll(func(f *pflag.Flag) {
-		fmt.Fprintf(p.errs, "%s=%s\n", envName(envPrefixes[0], f.Name), redacted(f))
+		if f.Name != contextFlag {
+			fmt.Fprintf(p.errs, "%s=%s\n", envName(envPrefixes[0], f.Name), redacted(f))
+		}
 	})
 }
 

@@ -75,10 +75,10 @@ func (s *session) requestLink(example string) (link uiLink, err error) {
 		}
 		req["user"], req["password"] = user.Username, user.Password
 	}
-	ctx, cancel := s.Context()
-	defer cancel()
-	status, body, err := apiclient.AskLocal(ctx, s.Socket(), http.MethodPost, "/ui", req)
+	status, body, err := s.askLocal(http.MethodPost, "/ui", req)
 	switch {
+	case errors.Is(err, apiclient.ErrNotLocalCluster):
+		return link, err
 	case errors.Is(err, fs.ErrPermission):
 		return link, &cli.Error{
 			Code: cli.ExitBadConnection, Err: fmt.Errorf("permission denied for the local socket %s", s.Socket()),
@@ -87,7 +87,8 @@ func (s *session) requestLink(example string) (link uiLink, err error) {
 	case err != nil:
 		return link, &cli.Error{
 			Code: cli.ExitBadConnection, Err: fmt.Errorf("no member responds at %s", s.Socket()),
-			Hint: "check \"systemctl status kvd\", or specify the member's local socket: " + example,
+			Hint: "run this command on a member's host, where it prints an SSH tunnel for your browser; " +
+				"if this is one, check \"systemctl status kvd\", or specify the member's local socket: " + example,
 		}
 	case status == http.StatusOK:
 		return link, json.Unmarshal(body, &link)

@@ -174,10 +174,15 @@ func runUserPassword(p *program, cmd *cobra.Command, user string, interactive bo
 }
 
 func runUserDelete(p *program, cmd *cobra.Command, user string) error {
-	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (emptyView, error) {
+	err := callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (emptyView, error) {
 		resp, err := c.UserDelete(ctx, user)
 		return emptyView{(*pb.AuthUserDeleteResponse)(resp), fmt.Sprintf("User %s deleted", user)}, err
 	})
+	if err == nil {
+		p.printHint("any client certificates of this user remain valid; with the built-in CA, run on a signer: " +
+			"sudo kvctl cluster revoke " + cli.Quote(user))
+	}
+	return err
 }
 
 func runUserList(p *program, cmd *cobra.Command, args []string) error {

@@ -21,6 +21,7 @@ import (
 	"kvd/internal/config"
 	"kvd/internal/pki"
 	"kvd/internal/pki/admin"
+	"kvd/internal/pki/clientcert"
 	"kvd/internal/replica"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
@@ -43,6 +44,8 @@ type certManager interface {
 	// peerHandler returns the handler for the peer port. It may add routes to the mux and wrap it.
 	peerHandler(mux *http.ServeMux) http.Handler
 	start(*services, prometheus.Registerer, *autorejoin.Helper, *peer.Locator)
+	// clientRoutes returns additional handlers for the client ports, by pattern.
+	clientRoutes() map[string]http.HandlerFunc
 	// obstacle implements peer.LocatorOptions.Obstacle.
 	obstacle() (reason string, asClone bool)
 	endpoints() []localEndpoint
@@ -65,9 +68,10 @@ func (manualCertificates) peerHandler(mux *http.ServeMux) http.Handler {
 
 func (manualCertificates) start(*services, prometheus.Registerer, *autorejoin.Helper, *peer.Locator) {
 }
-func (manualCertificates) obstacle() (string, bool)   { return "", false }
-func (manualCertificates) endpoints() []localEndpoint { return nil }
-func (manualCertificates) lacksCAKeys() bool          { return false }
+func (manualCertificates) clientRoutes() map[string]http.HandlerFunc { return nil }
+func (manualCertificates) obstacle() (string, bool)                  { return "", false }
+func (manualCertificates) endpoints() []localEndpoint                { return nil }
+func (manualCertificates) lacksCAKeys() bool                         { return false }
 
 // builtinCA is the certManager of a cluster that "kvd cluster create" set up. It connects packages
 // pki and admin to the member. The member may gain or lose the CA keys while it runs.
@@ -157,6 +161,7 @@ func (c *builtinCA) connect(self member.ID, cluster caCluster, peers *peer.Clien
 	c.admin = &admin.Server{
 		Keyring: c.keyring, Tokens: c.tokens, Cluster: cluster, Self: self, Remote: peers,
 		PeerURLs: c.config.Advertise.Peer, Logger: c.logger, Fleet: c.fleet,
+		Users: func() admin.Users { return cluster.replica.View().Users },
 	}
 	if c.managed != nil {
 		c.admin.TLSDir = c.managed.dir
@@ -205,10 +210,17 @@ func (c *builtinCA) start(s *services, registry prometheus.Registerer, rejoins *
 		Fleet: c.fleet(), Keyring: c.keyring, Known: c.cluster.Known, Locator: locator, Logger: c.logger,
 		URLs: config.URLStrings(c.config.Advertise.Peer),
 	}
-	registry.MustRegister(admin.NewCollector(c.keyring, c.managed.host.InUse))
+	registry.MustRegister(admin.NewCollector(c.admin))
 	s.start("certificate renewal", func(ctx context.Context) error { return c.keyring.Renew(ctx, c.fleet()) })
 	s.start("certificate recovery", c.recovery.Run)
 	s.start("CA monitor", c.admin.Monitor)
+}
+
+func (c *builtinCA) clientRoutes() map[string]http.HandlerFunc {
+	if c.managed == nil {
+		return nil
+	}
+	return map[string]http.HandlerFunc{"POST " + clientcert.RenewalPath: c.admin.ServeRenewal}
 }
 
 func (c *builtinCA) obstacle() (string, bool) {

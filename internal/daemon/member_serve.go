@@ -179,6 +179,9 @@ func (m *memberRole) serve(ctx context.Context, rejoins *autorejoin.Helper) erro
 		return err
 	}
 	m.serveUI()
+	for pattern, handler := range m.certificates.clientRoutes() {
+		m.web.HandleClient(pattern, handler)
+	}
 	m.serveClients("clients", m.web, m.api)
 	m.services.start("maintenance", m.maintenance.Run)
 	m.services.start("autopilot", m.cluster.pilot.Run)

@@ -23,6 +23,7 @@ import (
 	"kvd/internal/config"
 	"kvd/internal/doctor/symptom"
 	"kvd/internal/pki"
+	"kvd/internal/pki/clientcert"
 	"kvd/internal/storage/datadir"
 	"kvd/internal/transport/listen"
 )
@@ -269,6 +270,7 @@ func (l tlsLoader) clients(check func(file string, cert *x509.Certificate) error
 	// certificate cannot be revoked. Otherwise leave it open: manually managed certificates often
 	// all expire unnoticed, and then only the open connections keep the cluster in service.
 	policy.EndWithCertificate = l.managedDir != ""
+	policy.ReconnectAt = reconnectAt
 	// With any other CA, "kvctl status" without --cacert would report itself.
 	policy.ReportDistrust = l.managedDir != ""
 	files, err := newTLSFiles("client", names, policy, l.logger)
@@ -278,6 +280,15 @@ func (l tlsLoader) clients(check func(file string, cert *x509.Certificate) error
 	files.selfSigned = selfSigned
 	files.managedDir = l.managedDir
 	return files, nil
+}
+
+// reconnectAt implements listen.Policy.ReconnectAt. Most clients load a renewed certificate only for a new connection.
+// After one reconnection, the expiry warnings name only the clients that need a restart.
+func reconnectAt(cert *x509.Certificate) time.Time {
+	if !clientcert.IsRenewable(cert) {
+		return time.Time{}
+	}
+	return clientcert.PeriodOf(cert).OverdueAt()
 }
 
 // peers loads the credentials for connections with other members.

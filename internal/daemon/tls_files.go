@@ -13,7 +13,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"kvd/internal/config"
-	"kvd/internal/pki"
+	"kvd/internal/pki/clientcert"
 	"kvd/internal/systemd"
 	"kvd/internal/transport/listen"
 )
@@ -162,12 +162,12 @@ func (f *tlsFiles) remedy(e listen.Expiry) string {
 	return "a host with the CA keys renews it, so check that one is running and can reach this member (kvctl cluster authority)"
 }
 
-// expiring returns the files that have expired or are within pki.ExpiryWarningPeriod of expiring. A
+// expiring returns the files that have expired or are within clientcert.ExpiryWarningPeriod of expiring. A
 // certificate revocation list (CRL) is included only once its next update is overdue.
 func (f *tlsFiles) expiring(now time.Time) []listen.Expiry {
 	var soon []listen.Expiry
 	for _, e := range f.Expiries() {
-		ahead := pki.ExpiryWarningPeriod(e.Life)
+		ahead := clientcert.ExpiryWarningPeriod(e.Life)
 		if e.What == "CRL" {
 			ahead = 0
 		}

@@ -4,8 +4,6 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
-	"crypto/x509"
-	"encoding/pem"
 	"fmt"
 	"maps"
 	"net"
@@ -18,6 +16,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/dustin/go-humanize/english"
 
+	"kvd/internal/pki/clientcert"
 	"kvd/internal/transport/localhost"
 )
 
@@ -25,6 +24,8 @@ const (
 	expiresSoon     = 30 * 24 * time.Hour
 	expiresVerySoon = 7 * 24 * time.Hour
 	overdueRotation = 24 * time.Hour
+	// caExpiresSoon leaves time to give every client a new certificate.
+	caExpiresSoon = 90 * 24 * time.Hour
 	// lastingFailure distinguishes an application that keeps failing from a mistyped command.
 	lastingFailure = time.Minute
 	// maxNamedClients is how many clients a member names in its metrics.
@@ -36,10 +37,12 @@ type certificateMetrics struct {
 	hasBuiltinCA, isSigner bool
 	rotationStart          time.Time
 	parentExpiry           time.Time
-	servedExpiry           time.Time // of the chain on the client ports
-	clientUser             string    // the user of the issued client certificate that expires first
-	clientExpiry           time.Time // when that certificate expires
-	reportsUses            bool      // the member reports the client certificates in use
+	servedExpiry           time.Time           // of the chain on the client ports
+	caExpiry               time.Time           // of the CA that the peer port trusts
+	issued                 []issuedCertificate // those that need attention; kvd 1.13 and earlier report only clientUser
+	clientUser             string              // the user of the issued client certificate that expires first
+	clientExpiry           time.Time           // when that certificate expires
+	reportsUses            bool                // the member reports the client certificates in use
 	useCount               int
 	uses                   []certificateUse // those that expire first
 	pastUses               []certificateUse // the same for clients that may be gone
@@ -70,6 +73,9 @@ func (m *certificateMetrics) addCertificateSample(s sample) {
 	case "kvd_authority_client_certificate_expiry_timestamp_seconds":
 		m.clientUser = s.labels["user"]
 		m.clientExpiry = timeOf(s.value)
+	case "kvd_authority_client_certificate_attention_expiry_timestamp_seconds":
+		m.issued = append(m.issued,
+			issuedCertificate{s.labels["user"], s.labels["serial"], clientcert.Condition(s.labels["condition"]), timeOf(s.value)})
 	case "kvd_authority_client_certificates_in_use":
 		m.reportsUses = true
 		m.useCount = int(s.value)
@@ -84,6 +90,9 @@ func (m *certificateMetrics) addCertificateSample(s sample) {
 	case "kvd_tls_expiry_timestamp_seconds":
 		if s.labels["side"] == "client" && s.labels["what"] == "certificate" {
 			m.servedExpiry = timeOf(s.value)
+		}
+		if s.labels["side"] == "peer" && s.labels["what"] == "trusted CA" {
+			m.caExpiry = timeOf(s.value)
 		}
 	}
 }
@@ -112,11 +121,7 @@ func ReadValidity(file string) (Validity, error) {
 	if err != nil {
 		return Validity{}, err
 	}
-	block, _ := pem.Decode(text)
-	if block == nil {
-		return Validity{}, fmt.Errorf("%s: no PEM certificate found", file)
-	}
-	c, err := x509.ParseCertificate(block.Bytes)
+	c, err := clientcert.Parse(text)
 	if err != nil {
 		return Validity{}, fmt.Errorf("%s: %w", file, err)
 	}
@@ -197,14 +202,19 @@ func (e *examination) checkCertificates(r *report) {
 		renew = "kvd renews the certificate automatically once the member can reach a signer. Otherwise, " + joinAgain
 		replace = "run `kvctl client-certificate USER` on a member's host"
 	}
+	caExpiry := e.caExpiry()
 	for _, m := range e.Members {
 		before := len(r.findings)
 		served := m.ClientCertificate
 		if served.NotAfter.IsZero() && m.metrics != nil && !e.HasBuiltinCA() { // The local socket serves no certificate.
 			served.NotAfter = m.metrics.servedExpiry
 		}
-		check(m.Label()+"'s server certificate", renew, served, e.HasBuiltinCA())
-		check(m.Label()+"'s peer certificate", renew, m.PeerCertificate, e.HasBuiltinCA())
+		remedy := renew
+		if !caExpiry.IsZero() && caExpiry.Sub(e.At) < expiresSoon { // The CA is part of each chain.
+			remedy = rotateCA
+		}
+		check(m.Label()+"'s server certificate", remedy, served, e.HasBuiltinCA())
+		check(m.Label()+"'s peer certificate", remedy, m.PeerCertificate, e.HasBuiltinCA())
 		// An expired certificate makes the member unreachable, so let later findings about the
 		// member refer to these findings as their cause.
 		if m.ClientCertificate.expiredAt(e.At) || m.PeerCertificate.expiredAt(e.At) {
@@ -213,14 +223,7 @@ func (e *examination) checkCertificates(r *report) {
 			}
 		}
 	}
-	reported := map[string]bool{}
-	for _, m := range e.Signers() {
-		if user := m.metrics.clientUser; !reported[user] {
-			reported[user] = true
-			check("a client certificate of user "+user, replace+", and deploy the new certificate to the application",
-				Validity{NotAfter: m.metrics.clientExpiry}, false)
-		}
-	}
+	seen += e.checkIssued(r)
 	uses, unknown := certificateUses(e.Members)
 	seen += len(uses)
 	e.checkUses(r, uses, replace)
@@ -254,12 +257,13 @@ func (e *examination) checkUses(r *report, uses []certificateUse, replace string
 		isLasting := func(u certificateUse) bool { return u.notAfter.Sub(e.At) >= expiresSoon }
 		return len(named) >= maxNamedClients && !slices.ContainsFunc(named, isLasting)
 	}
-	const listAll = "run `kvctl cluster certificates` on a signer"
 	for _, m := range e.filter(func(m *Member) bool { return m.metrics != nil }) {
 		if more := m.metrics.useCount - len(m.metrics.uses); more > 0 && isFull(m.metrics.uses) {
-			r.add(Warning, fmt.Sprintf("this list is incomplete: %s has %d more, which may expire soon too", m.Label(), more), listAll)
+			r.add(Warning, fmt.Sprintf("this list is incomplete: %s has %d more, which may expire soon too", m.Label(), more),
+				listCertificates)
 		} else if isFull(m.metrics.pastUses) {
-			r.add(Warning, fmt.Sprintf("this list may be incomplete: %s names only %d past uses", m.Label(), maxNamedClients), listAll)
+			r.add(Warning, fmt.Sprintf("this list may be incomplete: %s names only %d past uses", m.Label(), maxNamedClients),
+				listCertificates)
 		}
 	}
 }
@@ -267,7 +271,7 @@ func (e *examination) checkUses(r *report, uses []certificateUse, replace string
 func (c *Cluster) ago(t time.Time) string { return humanize.RelTime(t, c.At, "ago", "from now") }
 
 // CertificateFindings returns what "kvctl status" and "kvctl doctor" both report: an unfinished CA rotation,
-// an expiring intermediate CA, and clients whose handshakes fail.
+// an expiring built-in or intermediate CA, and clients whose handshakes fail.
 func (c *Cluster) CertificateFindings() []Finding {
 	r := &report{check: "certificates"}
 	var began, parentExpiry time.Time
@@ -279,6 +283,9 @@ func (c *Cluster) CertificateFindings() []Finding {
 		r.add(warningIf(c.At.Sub(began) > overdueRotation),
 			"the CA rotation that began "+c.ago(began)+" is unfinished, so the old CA is still trusted",
 			"run `kvctl cluster rotate --status` on a signer to see what it waits for")
+	}
+	if expiry := c.caExpiry(); !expiry.IsZero() && expiry.Sub(c.At) < caExpiresSoon {
+		r.add(Warning, "the built-in CA is valid only until "+expiry.Format(time.DateOnly), rotateCA)
 	}
 	if !parentExpiry.IsZero() {
 		c.checkValidity(r, "the intermediate CA certificate",
@@ -300,6 +307,17 @@ func (c *Cluster) CertificateFindings() []Finding {
 			"give the application a valid certificate and the current CA file, and restart it; `journalctl -u kvd` shows each error")
 	}
 	return r.findings
+}
+
+const rotateCA = "run `kvctl cluster rotate` on a signer, and give every client new files"
+
+// caExpiry returns when the built-in CA expires, or zero if that is unknown or the CA is being replaced.
+func (c *Cluster) caExpiry() time.Time {
+	signers := c.Signers()
+	if len(signers) == 0 || !signers[0].metrics.rotationStart.IsZero() {
+		return time.Time{}
+	}
+	return signers[0].metrics.caExpiry
 }
 
 func warningIf(isLasting bool) Severity {

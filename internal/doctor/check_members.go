@@ -21,6 +21,12 @@ import (
 const clockTolerance = 5 * time.Second
 
 func (e *examination) checkEndpoints(r *report) {
+	if len(e.up()) == len(e.Members) { // Otherwise, the endpoint may be another name of a member that is down.
+		for _, endpoint := range e.staleEndpoints {
+			r.add(Warning, endpoint+" does not respond, and no member advertises it",
+				"if its member was removed, replace the endpoint in the settings of every client; see `kvctl member list`")
+		}
+	}
 	for _, o := range e.Outsiders {
 		r.add(Problem, o.Endpoint+" "+o.Why,
 			"clients that use these endpoints can write to one cluster and read from another. "+

@@ -24,6 +24,8 @@ type Cluster struct {
 	Auth      *pb.AuthStatusResponse // nil if AuthErr is set
 	AuthErr   error
 
+	staleEndpoints []string // configured endpoints that have not responded, and that no member advertises
+
 	passive bool // no request was sent through the Raft log
 	// obscured means that a request through the Raft log succeeded, so the cluster has quorum,
 	// although this client cannot query a quorum of the voters or cannot query the leader.

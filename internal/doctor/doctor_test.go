@@ -224,6 +224,15 @@ func TestEachProblemIsFoundWithItsRemedy(t *testing.T) {
 			m := e.builtinCA(1, 2).Members[1].metrics
 			m.clientUser, m.clientExpiry = "app", examined.Add(20*day)
 		}, Warning, "certificates", "of user app expires in 20 days", "kvctl client-certificate"},
+		{"an overdue renewal", 3, func(e *examination) {
+			e.builtinCA(1, 2).Members[1].metrics.issued = []issuedCertificate{{"app", "0123456789abcdef", "overdue", examined.Add(100 * day)}}
+		}, Warning, "certificates", "expires in 100 days, and its renewal is overdue", "kvd-renew@"},
+		{"a key that a script has replaced", 3, func(e *examination) {
+			e.builtinCA(1, 2).Members[1].metrics.issued = []issuedCertificate{{"app", "0123456789abcdef", "other-key", examined.Add(day)}}
+		}, Warning, "certificates", "has another key", "kvctl cluster revoke 0123456789ab"},
+		{"an expiring CA", 3, func(e *examination) {
+			e.builtinCA(1, 2).Members[0].metrics.caExpiry = examined.Add(80 * day)
+		}, Warning, "certificates", "the built-in CA is valid only until", "kvctl cluster rotate"},
 		{"a replaced certificate in use", 3, func(e *examination) {
 			e.builtinCA(1, 2).Members[2].metrics.uses = []certificateUse{{"app", "10.0.0.9", examined.Add(3 * day), 0}}
 		}, Problem, "certificates", "user app presents from 10.0.0.9 expires in 3 days", "restart the application"},

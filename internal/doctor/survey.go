@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -265,6 +266,9 @@ func requestStatus(ctx context.Context, client *clientv3.Client, options ...grpc
 func (c *Cluster) assign(results []endpointResult, given []string, lister uint64) {
 	var inside []endpointResult
 	for _, r := range results {
+		if r.err != nil && !c.advertises(r.endpoint) {
+			c.staleEndpoints = append(c.staleEndpoints, r.endpoint)
+		}
 		if why := c.outsiderReason(r, inside, lister); why != "" {
 			if slices.Contains(given, r.endpoint) {
 				c.Outsiders = append(c.Outsiders, Outsider{r.endpoint, why})
@@ -277,6 +281,13 @@ func (c *Cluster) assign(results []endpointResult, given []string, lister uint64
 	for _, m := range c.Members {
 		m.choose(inside)
 	}
+}
+
+// advertises reports whether an endpoint, which need not have a scheme, is the client URL of a member.
+func (c *Cluster) advertises(endpoint string) bool {
+	return slices.ContainsFunc(c.Members, func(m *Member) bool {
+		return slices.ContainsFunc(m.GetClientURLs(), func(u string) bool { return u == endpoint || strings.HasSuffix(u, "//"+endpoint) })
+	})
 }
 
 // outsiderReason returns the reason why a result is not from a member of c, or "" if it is from one.

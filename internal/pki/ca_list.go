@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"crypto"
 	"crypto/fips140"
+	"crypto/rand"
 	"crypto/sha1"
 	"crypto/x509"
 	"crypto/x509/pkix"
@@ -35,8 +36,10 @@ func newCACert(name string, now time.Time, before caList) (c caCert, err error) 
 	if err != nil {
 		return c, err
 	}
+	// A browser chooses its client certificate by the CA's name, so clusters that are created on one day must differ in it.
+	name = fmt.Sprintf("kvd %s %s-%.6s", name, now.UTC().Format(time.DateOnly), rand.Text())
 	template := &x509.Certificate{
-		SerialNumber: serial(), Subject: pkix.Name{CommonName: fmt.Sprintf("kvd %s %s", name, now.UTC().Format(time.DateOnly))},
+		SerialNumber: serial(), Subject: pkix.Name{CommonName: name},
 		NotBefore: now.Add(-backdating), NotAfter: now.Add(caValidity),
 		IsCA: true, BasicConstraintsValid: true, MaxPathLen: 1, // allows a cross-signed CA below this one
 		KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageCRLSign,
@@ -87,6 +90,11 @@ func (l caList) fromActive() caList {
 }
 
 func (l caList) active() *caCert { return &l.fromActive()[0] }
+
+// has reports whether the list contains the CA with the given ID.
+func (l caList) has(id string) bool {
+	return slices.ContainsFunc(l, func(c caCert) bool { return c.id() == id })
+}
 
 // issuerOf returns the CA in the list that signed cert, or nil.
 func (l caList) issuerOf(cert *x509.Certificate) *caCert {

@@ -9,15 +9,16 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"math/big"
+	"maps"
 	"path/filepath"
 	"slices"
 	"strings"
 	"time"
+
+	"kvd/internal/pki/clientcert"
 )
 
-// MaxClientValidity is the longest validity period of a client certificate. Client certificates are
-// not renewed automatically.
+// MaxClientValidity is the longest validity period of a client certificate.
 const MaxClientValidity = 5 * 365 * 24 * time.Hour
 
 // ClientCertificate holds what a client needs in addition to its private key, in PEM.
@@ -25,10 +26,21 @@ type ClientCertificate struct {
 	Certificate []byte    `json:"certificate"`
 	Clients     []byte    `json:"authorities"` // the client's trust bundle
 	NotAfter    time.Time `json:"ends"`
+	// KeyWasRevoked means that another certificate for the same key is revoked.
+	KeyWasRevoked bool `json:"key-was-revoked,omitempty"`
 }
 
 // SignClient issues a client certificate for a user.
 func (a *CA) SignClient(key crypto.PublicKey, user string, validity time.Duration) (*ClientCertificate, error) {
+	return a.signClient(key, user, validity, false)
+}
+
+// SignRenewableClient is like SignClient, but the holder of the key can renew the certificate with RenewClient.
+func (a *CA) SignRenewableClient(key crypto.PublicKey, user string, validity time.Duration) (*ClientCertificate, error) {
+	return a.signClient(key, user, validity, true)
+}
+
+func (a *CA) signClient(key crypto.PublicKey, user string, validity time.Duration, renewable bool) (*ClientCertificate, error) {
 	var errs []error
 	if user == "" || strings.ContainsAny(user, " \t\r\n") {
 		errs = append(errs, fmt.Errorf("invalid user name %q for a certificate: it must not be empty or "+
@@ -41,11 +53,40 @@ func (a *CA) SignClient(key crypto.PublicKey, user string, validity time.Duratio
 	if len(errs) > 0 {
 		return nil, errors.Join(errs...)
 	}
+	keyInfo, err := x509.MarshalPKIXPublicKey(key)
+	if err != nil {
+		return nil, err
+	}
+	records, err := a.unexpired()
+	if err != nil {
+		return nil, err
+	}
+	id := clientcert.IdentifyKey(keyInfo)
+	revoked := revokedIn(records)
+	wasRevoked := revoked.hasCertificateFor(id)
+	if revoked.hasKey(id) || wasRevoked && renewable {
+		return nil, fmt.Errorf("a certificate for this key is revoked; empty or delete %s.key to get a new key", user)
+	}
+	isOtherKind := func(c issuedCertificate) bool { return c.serial.Key() == id && c.serial.IsRenewable() != renewable }
+	if slices.ContainsFunc(unrevoked(records), isOtherKind) {
+		return nil, clientcert.ErrMixedKinds
+	}
 	k := a.current()
 	now := a.now()
+	record := issuedRecord{User: user, Issued: now, NotAfter: now.Add(validity), Issuer: k.clients.active().id()}
+	issued, err := a.issueClient(k, key, issuedCertificate{clientcert.NewSerial(id, renewable), record})
+	if err != nil {
+		return nil, err
+	}
+	issued.KeyWasRevoked = wasRevoked
+	return issued, nil
+}
+
+// issueClient signs and records a client certificate.
+func (a *CA) issueClient(k *keys, key crypto.PublicKey, c issuedCertificate) (*ClientCertificate, error) {
 	template := &x509.Certificate{
-		SerialNumber: serial(), Subject: pkix.Name{CommonName: user},
-		NotBefore: now.Add(-clockSkew), NotAfter: now.Add(validity),
+		SerialNumber: c.serial.Number(), Subject: pkix.Name{CommonName: c.User},
+		NotBefore: c.Issued.Add(-clientcert.Backdating), NotAfter: c.NotAfter,
 		BasicConstraintsValid: true, KeyUsage: x509.KeyUsageDigitalSignature,
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
 	}
@@ -53,8 +94,7 @@ func (a *CA) SignClient(key crypto.PublicKey, user string, validity time.Duratio
 	if err != nil {
 		return nil, err
 	}
-	record := issuedRecord{User: user, Issued: now, NotAfter: template.NotAfter, Issuer: k.clients.active().id()}
-	if err := a.recordIssued(record, template.SerialNumber, now); err != nil {
+	if err := a.mergeIssued(map[string]issuedRecord{string(c.serial): c.issuedRecord}); err != nil {
 		return nil, err
 	}
 	return &ClientCertificate{
@@ -79,19 +119,15 @@ type issuedRecord struct {
 // id returns the identifier of the CA in issued-certificate records.
 func (c *caCert) id() string { return c.cert.SerialNumber.Text(16) }
 
-// recordIssued adds a record and removes the expired ones.
-func (a *CA) recordIssued(record issuedRecord, serial *big.Int, now time.Time) error {
-	old, err := a.readIssued()
-	for name, earlier := range old {
-		if now.After(earlier.NotAfter) {
-			err = errors.Join(err, a.files.Remove(filepath.Join(issuedDirectory, name)))
-		}
-	}
-	return errors.Join(err, a.mergeIssued(map[string]issuedRecord{serial.Text(16): record}))
+func (r issuedRecord) period() clientcert.Period {
+	return clientcert.Period{Issued: r.Issued, NotAfter: r.NotAfter}
 }
 
 // mergeIssued adds records to the local ones. A record only ever gains information (its user, or its
 // revocation), so signers converge regardless of the order of merges.
+//
+// It also revokes every certificate of a revoked key, which covers a renewal that has raced with the revocation, and
+// removes the expired records.
 func (a *CA) mergeIssued(incoming map[string]issuedRecord) error {
 	if len(incoming) == 0 {
 		return nil
@@ -102,22 +138,28 @@ func (a *CA) mergeIssued(incoming map[string]issuedRecord) error {
 	if err != nil {
 		return err
 	}
+	now := a.now()
+	merged := map[string]issuedRecord{}
+	maps.Copy(merged, known)
 	for serial, record := range incoming {
-		if n, ok := new(big.Int).SetString(serial, 16); !ok || n.Text(16) != serial {
+		if n := clientcert.Serial(serial).Number(); n == nil || n.Text(16) != serial {
 			return fmt.Errorf("invalid serial number %q", serial)
 		}
 		was, isKnown := known[serial]
-		addsRevocation := record.Revoked && !was.Revoked
-		addsUser := record.User != "" && was.User == ""
-		addsInformation := !isKnown || addsRevocation || addsUser
-		if !addsInformation || !a.now().Before(record.NotAfter) {
-			continue
-		}
-		revoked := was.Revoked || record.Revoked
-		if was.User != "" {
+		isRevoked := was.Revoked || record.Revoked
+		if addsUser := record.User != "" && was.User == ""; isKnown && !addsUser {
 			record = was
 		}
-		record.Revoked = revoked
+		record.Revoked = isRevoked
+		merged[serial] = record
+	}
+	maps.DeleteFunc(merged, func(_ string, record issuedRecord) bool { return !now.Before(record.NotAfter) })
+	revoked := revokedIn(merged)
+	for serial, record := range merged {
+		record.Revoked = record.Revoked || revoked.hasKey(clientcert.Serial(serial).Key())
+		if record == known[serial] {
+			continue
+		}
 		text, err := json.Marshal(record)
 		if err != nil {
 			return err
@@ -127,7 +169,24 @@ func (a *CA) mergeIssued(incoming map[string]issuedRecord) error {
 		}
 		a.Wake()
 	}
-	return nil
+	return a.removeExpired(known, merged)
+}
+
+// removeExpired removes the records that had expired when the newest valid certificate was issued. The local clock
+// alone does not decide that, because one that is briefly ahead would erase every record.
+func (a *CA) removeExpired(all, valid map[string]issuedRecord) (err error) {
+	var lastIssued time.Time
+	for _, record := range valid {
+		if record.Issued.After(lastIssued) {
+			lastIssued = record.Issued
+		}
+	}
+	for serial, record := range all {
+		if _, isValid := valid[serial]; !isValid && record.NotAfter.Before(lastIssued) {
+			err = errors.Join(err, a.files.Remove(filepath.Join(issuedDirectory, serial)))
+		}
+	}
+	return err
 }
 
 // unexpired returns the records that have not expired. The times are in UTC, so that the records
@@ -145,34 +204,85 @@ func (a *CA) unexpired() (map[string]issuedRecord, error) {
 	return all, err
 }
 
-// newestByUser returns each user's newest unrevoked certificate. Its clients may still use an older
-// one; see Use.
-func newestByUser(all map[string]issuedRecord) map[string]issuedRecord {
-	newest := map[string]issuedRecord{}
-	for _, record := range all {
-		if !record.Revoked && !record.Issued.Before(newest[record.User].Issued) {
-			newest[record.User] = record
+// issuedCertificate is a record with its serial number.
+type issuedCertificate struct {
+	serial clientcert.Serial
+	issuedRecord
+}
+
+// clientIdentity is what a certificate shares with the one that replaces it. One user may have a key on each host,
+// so the name alone does not say which files have been renewed. The empty key stands for any of the user's keys.
+type clientIdentity struct {
+	user string
+	key  clientcert.KeyID
+}
+
+func (c issuedCertificate) identity() clientIdentity { return clientIdentity{c.User, c.serial.Key()} }
+
+// unrevoked returns the certificates that are not revoked, oldest first.
+func unrevoked(records map[string]issuedRecord) (all []issuedCertificate) {
+	for serial, record := range records {
+		if !record.Revoked {
+			all = append(all, issuedCertificate{clientcert.Serial(serial), record})
+		}
+	}
+	slices.SortFunc(all, func(a, b issuedCertificate) int {
+		return cmp.Or(a.Issued.Compare(b.Issued), cmp.Compare(a.serial, b.serial))
+	})
+	return all
+}
+
+// newestCertificates maps each identity to its newest unrevoked certificate. Its clients may still use an older one;
+// see Use.
+type newestCertificates map[clientIdentity]issuedCertificate
+
+// findNewest prefers certificates from the given CA, because a signer that is behind may still issue from the old one.
+func findNewest(records map[string]issuedRecord, issuer string) newestCertificates {
+	newest := newestCertificates{}
+	for _, c := range unrevoked(records) {
+		for _, identity := range []clientIdentity{c.identity(), {user: c.User}} {
+			if was, found := newest[identity]; !found || c.Issuer == issuer || was.Issuer != issuer {
+				newest[identity] = c
+			}
 		}
 	}
 	return newest
 }
 
-// Expiry describes when a user's newest certificate expires.
-type Expiry struct {
-	User     string
-	At       time.Time
-	Validity time.Duration
+func (n newestCertificates) ofUser(user string) issuedCertificate {
+	return n[clientIdentity{user: user}]
 }
 
-// Expiries returns the client certificates that have not been replaced, revoked or expired,
+// replaces reports whether there is a newer certificate for the same key.
+func (n newestCertificates) replaces(c issuedCertificate) bool {
+	return n[c.identity()].serial != c.serial
+}
+
+// Expiry describes when the newest certificate for a key expires.
+type Expiry struct {
+	User   string
+	Serial clientcert.Serial
+	clientcert.Period
+	HasNewerKey bool // the user has a newer certificate for another key
+	FromOldCA   bool
+}
+
+// Expiries returns the client certificates that members accept and that have not been replaced,
 // earliest expiry first.
 func (a *CA) Expiries() ([]Expiry, error) {
 	records, err := a.unexpired()
+	cas := a.current().clients
+	newest := findNewest(records, cas.active().id())
 	var all []Expiry
-	for user, record := range newestByUser(records) {
-		all = append(all, Expiry{User: user, At: record.NotAfter, Validity: record.NotAfter.Sub(record.Issued)})
+	for _, c := range unrevoked(records) {
+		if cas.has(c.Issuer) && !newest.replaces(c) {
+			all = append(all, Expiry{
+				User: c.User, Serial: c.serial, Period: c.period(),
+				HasNewerKey: newest.ofUser(c.User).serial != c.serial, FromOldCA: c.Issuer != cas.active().id(),
+			})
+		}
 	}
-	slices.SortFunc(all, func(a, b Expiry) int { return cmp.Or(a.At.Compare(b.At), cmp.Compare(a.User, b.User)) })
+	slices.SortStableFunc(all, func(a, b Expiry) int { return cmp.Or(a.NotAfter.Compare(b.NotAfter), cmp.Compare(a.User, b.User)) })
 	return all, err
 }
 

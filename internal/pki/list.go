@@ -6,9 +6,12 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"time"
+
+	"kvd/internal/pki/clientcert"
 )
 
 // Entry describes one certificate in a listing.
@@ -145,32 +148,51 @@ func entry(of, purpose string, text []byte) Entry {
 	return Entry{Of: of, For: purpose, NotAfter: cert.NotAfter}
 }
 
-// clientEntries lists the client certificates that have not expired.
+// clientEntries lists the client certificates that have not expired: first the current ones, then the replaced ones,
+// and last those that members reject.
 func (a *CA) clientEntries() ([]Entry, error) {
 	records, err := a.readIssued()
-	active := a.current().clients.active().id()
-	newest := newestByUser(records)
-	var list []Entry
+	maps.DeleteFunc(records, func(_ string, record issuedRecord) bool { return a.now().After(record.NotAfter) })
+	cas := a.current().clients
+	active := cas.active().id()
+	newest := findNewest(records, active)
+	var current, replaced, rejected []Entry
 	for serial, record := range records {
-		if a.now().After(record.NotAfter) {
-			continue
-		}
+		c := issuedCertificate{clientcert.Serial(serial), record}
 		e := Entry{
-			Of:       "user " + cmp.Or(record.User, "(unknown)"),
-			For:      clientPurpose,
-			NotAfter: record.NotAfter,
-			Serial:   serial,
+			Of: "user " + cmp.Or(c.User, "(unknown)"), For: clientPurpose, NotAfter: c.NotAfter, Serial: serial,
+			Note: newest.describe(c, active),
 		}
 		switch {
-		case record.Revoked:
-			e.Note = "revoked"
-		case record.Issuer != active && newest[record.User].Issuer != active:
-			e.Note = "issued by the old CA; issue a new one"
-		case record.Issuer != active:
-			e.Note = "issued by the old CA, and replaced"
+		case c.Revoked || !cas.has(c.Issuer):
+			rejected = append(rejected, e)
+		case newest.replaces(c):
+			replaced = append(replaced, e)
+		default:
+			current = append(current, e)
 		}
-		list = append(list, e)
 	}
-	slices.SortFunc(list, func(a, b Entry) int { return cmp.Or(cmp.Compare(a.Of, b.Of), a.NotAfter.Compare(b.NotAfter)) })
-	return list, err
+	for _, group := range [][]Entry{current, replaced, rejected} {
+		slices.SortFunc(group, func(a, b Entry) int { return cmp.Or(cmp.Compare(a.Of, b.Of), a.NotAfter.Compare(b.NotAfter)) })
+	}
+	return slices.Concat(current, replaced, rejected), err
+}
+
+// describe returns the note for a certificate in a listing.
+func (n newestCertificates) describe(c issuedCertificate, activeCA string) string {
+	switch {
+	case c.Revoked:
+		return "revoked"
+	case n.ofUser(c.User).Issuer != activeCA:
+		return "issued by the old CA; issue a new one"
+	case n[c.identity()].Issuer != activeCA:
+		return "issued by the old CA; the user's new certificate has another key"
+	case c.Issuer != activeCA:
+		return "issued by the old CA, and replaced"
+	case n.replaces(c):
+		return "replaced"
+	case c.serial.IsRenewable():
+		return "renewable"
+	}
+	return ""
 }

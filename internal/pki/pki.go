@@ -268,16 +268,5 @@ func (identity Identity) template(now time.Time, validity time.Duration) *x509.C
 	return template
 }
 
-const (
-	// MaxExpiryWarningPeriod is the longest time before a certificate's expiry at which kvd warns.
-	MaxExpiryWarningPeriod = 30 * 24 * time.Hour
-	// ExpiryWarningInterval is how often the warning is repeated.
-	ExpiryWarningInterval = 24 * time.Hour
-)
-
-// ExpiryWarningPeriod returns how long in advance kvd warns that a certificate with the given
-// validity period will expire. A short-lived certificate causes a warning only in the last third of
-// its validity period, when renewal is overdue.
-func ExpiryWarningPeriod(validity time.Duration) time.Duration {
-	return min(MaxExpiryWarningPeriod, validity/3)
-}
+// ExpiryWarningInterval is how often the warning about an expiring certificate is repeated.
+const ExpiryWarningInterval = 24 * time.Hour

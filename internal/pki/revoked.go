@@ -1,6 +1,7 @@
 package pki
 
 import (
+	"context"
 	"crypto/x509"
 	"encoding/json"
 	"errors"
@@ -8,7 +9,12 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"sync"
 	"time"
+
+	"kvd/internal/base/clock"
+	"kvd/internal/pki/clientcert"
+	"kvd/internal/state/member"
 )
 
 // RevokedFile is the name of a member's revocation list in TLSDirectory.
@@ -18,10 +24,30 @@ const RevokedFile = "revoked.json"
 // expiry times. Expired entries are dropped, which keeps the list short.
 type Revoked map[string]time.Time
 
-// Has reports whether a certificate is in the list.
+// Has reports whether a certificate or its key is revoked.
 func (r Revoked) Has(cert *x509.Certificate) bool {
 	_, has := r[cert.SerialNumber.Text(16)]
-	return has
+	return has || len(r) > 0 && r.hasKey(clientcert.IdentifyKey(cert.RawSubjectPublicKeyInfo))
+}
+
+// hasKey reports whether a key is revoked. Revoking a renewable certificate revokes its key, because the holder may
+// already have a successor.
+func (r Revoked) hasKey(key clientcert.KeyID) bool {
+	return r.contains(func(s clientcert.Serial) bool { return s.IsRenewable() && s.Key() == key })
+}
+
+// hasCertificateFor reports whether any certificate for a key is revoked.
+func (r Revoked) hasCertificateFor(key clientcert.KeyID) bool {
+	return r.contains(func(s clientcert.Serial) bool { return s.Key() == key })
+}
+
+func (r Revoked) contains(matches func(clientcert.Serial) bool) bool {
+	for serial := range r {
+		if matches(clientcert.Serial(serial)) {
+			return true
+		}
+	}
+	return false
 }
 
 // minSerialDigits is the shortest serial number prefix that Revoke accepts, so that it does not
@@ -29,7 +55,7 @@ func (r Revoked) Has(cert *x509.Certificate) bool {
 const minSerialDigits = 8
 
 // Revoke revokes all client certificates of the named user, or the certificate whose serial number
-// starts with name. It returns the revoked certificates.
+// starts with name. It returns the revoked certificates, which include all that share a key with a renewable one.
 func (a *CA) Revoke(name string) ([]Entry, error) {
 	records, err := a.unexpired()
 	if err != nil {
@@ -51,19 +77,58 @@ func (a *CA) Revoke(name string) ([]Entry, error) {
 		return nil, err
 	}
 	all, err := a.clientEntries()
-	return slices.DeleteFunc(all, func(e Entry) bool { return !revoked[e.Serial].Revoked }), err
+	named := revokedIn(revoked)
+	isUnaffected := func(e Entry) bool {
+		return !revoked[e.Serial].Revoked && !named.hasKey(clientcert.Serial(e.Serial).Key())
+	}
+	return slices.DeleteFunc(all, isUnaffected), err
 }
 
 // revoked returns the current revocation list.
 func (a *CA) revoked() (Revoked, error) {
 	records, err := a.unexpired()
+	return revokedIn(records), err
+}
+
+func revokedIn(records map[string]issuedRecord) Revoked {
 	list := Revoked{}
 	for serial, record := range records {
 		if record.Revoked {
 			list[serial] = record.NotAfter
 		}
 	}
-	return list, err
+	return list
+}
+
+// revocationPollInterval is how often AwaitRevocations asks a member.
+const revocationPollInterval = 50 * time.Millisecond
+
+// AwaitRevocations waits until the given members have loaded a's revocation list. It returns those that have not
+// confirmed it by the time that ctx is done.
+func (f *Fleet) AwaitRevocations(ctx context.Context, a *CA, all []member.Member) (pending []member.Member) {
+	confirmed := make([]bool, len(all))
+	var polls sync.WaitGroup
+	for i, m := range all {
+		polls.Go(func() {
+			for range clock.NowAndEvery(ctx, revocationPollInterval) {
+				loaded, err := f.read(ctx, m)
+				if err != nil {
+					return
+				}
+				if missing, err := a.missingRevocations(loaded); missing == "" {
+					confirmed[i] = err == nil
+					return
+				}
+			}
+		})
+	}
+	polls.Wait()
+	for i, m := range all {
+		if !confirmed[i] {
+			pending = append(pending, m)
+		}
+	}
+	return pending
 }
 
 // missingRevocations returns a reason for renewal if a member's revocation list lacks a revoked

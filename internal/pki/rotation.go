@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"kvd/internal/pki/clientcert"
 	"kvd/internal/state/member"
 )
 
@@ -62,6 +63,10 @@ type Rotation struct {
 	// Users lists the users whose certificates come from the old CA. The old CA stays trusted until
 	// they have new ones.
 	Users []string `json:"programs,omitempty"`
+	// These fields describe the certificates from the old CA whose users have new ones only for other keys. A
+	// script that renews with fresh keys leaves those behind, so the rotation waits only for the renewable ones.
+	OrdinaryKeys  []string `json:"ordinary-keys,omitempty"`
+	RenewableKeys []string `json:"renewable-keys,omitempty"`
 	// Clients lists the clients that have presented a certificate from the old CA during the grace
 	// period, and have not visibly replaced it.
 	Clients []Use `json:"clients,omitempty"`
@@ -118,9 +123,6 @@ func (c *caCert) crossSignBy(before caCert) (err error) {
 	template.SerialNumber = serial()
 	template.MaxPathLen = 0
 	template.MaxPathLenZero = true
-	// Two CAs created on the same day have the same name. Without AuthorityKeyId, verifiers would
-	// treat the certificate as self-signed.
-	template.AuthorityKeyId = before.cert.SubjectKeyId
 	if template.NotAfter.After(before.cert.NotAfter) {
 		template.NotAfter = before.cert.NotAfter
 	}
@@ -167,7 +169,7 @@ func (a *CA) advance(before *keys, waiting delay, survey func() usage, log *slog
 	}
 	var r Rotation
 	r.awaitClients(before, before.clients.active().id(), records, survey(), a.now())
-	clientsPending := len(r.Users) > 0 || len(r.Clients) > 0 || len(r.Unknown) > 0
+	clientsPending := len(r.Users)+len(r.RenewableKeys) > 0 || len(r.Clients) > 0 || len(r.Unknown) > 0
 	inGracePeriod := !r.Until.IsZero()
 	needed := clientsPending || inGracePeriod || before.clients[0].external
 	if needed && len(before.members) == 1 {
@@ -177,7 +179,7 @@ func (a *CA) advance(before *keys, waiting delay, survey func() usage, log *slog
 	switch {
 	case needed:
 		return a.dropOldCA(forMembers)
-	case len(newestByUser(records)) > 0:
+	case len(unrevoked(records)) > 0:
 		return a.dropOldCA(forClients)
 	case len(before.members) == 1 && !before.plain: // The rotation has waited for clients.
 		return a.dropOldCA(forFormerClients)
@@ -263,7 +265,7 @@ func (a *CA) dropExpiringCrossSignature() error {
 		if k.step != Idle || len(k.clients) == 0 || k.clients[0].crossSigned == nil {
 			return false
 		}
-		return k.clients[0].crossSigned.NotAfter.Sub(a.now()) < 2*MaxExpiryWarningPeriod
+		return k.clients[0].crossSigned.NotAfter.Sub(a.now()) < 2*clientcert.MaxExpiryWarningPeriod
 	}
 	if !expiring(a.current()) {
 		return nil
@@ -342,14 +344,20 @@ func (r *Rotation) awaitClients(k *keys, successor string, records map[string]is
 			until = end
 		}
 	}
-	newest := newestByUser(records)
-	for _, record := range records {
-		if record.Revoked || record.Issuer == successor {
+	newest := findNewest(records, successor)
+	for _, c := range unrevoked(records) {
+		if c.Issuer == successor {
 			continue
 		}
-		renewed := newest[record.User]
-		if renewed.Issuer != successor {
-			r.Users = append(r.Users, record.User)
+		renewed := newest.ofUser(c.User)
+		switch key := fmt.Sprintf("user %s, serial %s", c.User, c.serial); {
+		case renewed.Issuer != successor:
+			r.Users = append(r.Users, c.User)
+		case newest.replaces(c) || !k.clients.has(c.Issuer):
+		case c.serial.IsRenewable():
+			r.RenewableKeys = append(r.RenewableKeys, key)
+		default:
+			r.OrdinaryKeys = append(r.OrdinaryKeys, key)
 		}
 		lastNeeded(renewed.Issued)
 		lastNeeded(now.Add(-u.Observed))
@@ -367,7 +375,7 @@ func (r *Rotation) awaitClients(k *keys, successor string, records map[string]is
 	}
 	r.Clients = slices.DeleteFunc(distinct(u.Uses), harmless)
 	connected := slices.ContainsFunc(r.Clients, func(c Use) bool { return c.Idle == 0 })
-	if len(r.Users) == 0 && len(r.Unknown) == 0 && !connected {
+	if len(r.Users)+len(r.RenewableKeys) == 0 && len(r.Unknown) == 0 && !connected {
 		r.Until = until
 	}
 }
@@ -425,7 +433,7 @@ func (a *CA) RotationStart() time.Time {
 }
 
 // Dependents returns the users and clients that a forced rotation would cut off: the rotation in
-// progress, or else a new one. It sets only Users, Clients and Unknown.
+// progress, or else a new one. It sets only Users, the keys, Clients and Unknown.
 func (f *Fleet) Dependents(ctx context.Context, a *CA, all []member.Member) (Rotation, error) {
 	k := a.current()
 	u := f.usage(ctx, all, k)
@@ -441,7 +449,9 @@ func (f *Fleet) Dependents(ctx context.Context, a *CA, all []member.Member) (Rot
 	}
 	var r Rotation
 	r.awaitClients(k, successor, records, u, a.now())
-	return Rotation{Users: r.Users, Clients: r.Clients, Unknown: u.unknown}, err
+	return Rotation{
+		Users: r.Users, OrdinaryKeys: r.OrdinaryKeys, RenewableKeys: r.RenewableKeys, Clients: r.Clients, Unknown: u.unknown,
+	}, err
 }
 
 // checkNotSuperseded returns an error if the member trusts a newer CA than this signer has, so that

@@ -15,6 +15,7 @@ import (
 
 	"kvd/internal/cluster/procedure"
 	"kvd/internal/pki/adminclient"
+	"kvd/internal/pki/clientcert"
 	"kvd/internal/state/member"
 	"kvd/internal/testkit"
 	"kvd/internal/transport/listen"
@@ -252,7 +253,7 @@ func TestOldTrustBundleWorksAfterRotationUnlessForced(t *testing.T) {
 		if f.verify(old.Certificate, c.Clients) == nil {
 			t.Errorf("forced %v: the old certificate is still accepted", forced)
 		}
-		f.now = f.now.Add(caValidity - MaxExpiryWarningPeriod)
+		f.now = f.now.Add(caValidity - clientcert.MaxExpiryWarningPeriod)
 		testkit.Must(t, a.advance(a.current(), delay{}, noClients, slog.New(slog.DiscardHandler)))
 		if a.current().clients[0].crossSigned != nil {
 			t.Error("the cross-signed certificate is kept although it expires soon")

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
-	"math/big"
 	"math/rand/v2"
 	"regexp"
 	"slices"
@@ -327,19 +326,21 @@ func TestStaleSignerDoesNotRestoreOldCA(t *testing.T) {
 	}
 }
 
-func TestExpiriesListsTheNewestCertificateOfEachUser(t *testing.T) {
+func TestExpiriesListsTheNewestCertificateOfEachKey(t *testing.T) {
 	f := newFleet(t)
 	a := f.open()
+	key := newKey(t).Public()
+	f.signClient(a, "next", 7*time.Hour)
 	for _, c := range []struct {
 		user  string
 		hours time.Duration
 	}{{"over", 1}, {"renewed", 3}, {"revoked", 4}, {"next", 5}, {"renewed", 6}} {
 		f.now = f.now.Add(time.Second)
-		f.signClient(a, c.user, c.hours*time.Hour)
+		testkit.Value(a.SignClient(key, c.user, c.hours*time.Hour))(t)
 	}
 	testkit.Value(a.Revoke("revoked"))(t)
 	f.now = f.now.Add(2 * time.Hour)
-	if all, err := a.Expiries(); err != nil || len(all) != 2 || all[0].User != "next" || all[1].Validity != 6*time.Hour {
+	if all, err := a.Expiries(); err != nil || len(all) != 3 || all[0].User != "next" || all[1].Lifetime() != 6*time.Hour || !all[2].HasNewerKey {
 		t.Errorf("the expiries are %+v, %v", all, err)
 	}
 }
@@ -347,7 +348,7 @@ func TestExpiriesListsTheNewestCertificateOfEachUser(t *testing.T) {
 func TestKeysAreReplicatedAfterClientCertificateWasIssued(t *testing.T) {
 	f := newFleet(t)
 	f.restart()
-	testkit.Must(t, f.caOf("one").recordIssued(issuedRecord{User: "app", Issued: f.now, NotAfter: f.now.Add(time.Hour)}, big.NewInt(7), f.now))
+	testkit.Must(t, f.caOf("one").mergeIssued(map[string]issuedRecord{"7": {User: "app", Issued: f.now, NotAfter: f.now.Add(time.Hour)}}))
 	f.wantSigners("with a certificate on record", "one two")
 	if known, err := f.caOf("two").unexpired(); err != nil || known["7"].User != "app" {
 		t.Errorf("the second signer knows %v, %v", known, err)

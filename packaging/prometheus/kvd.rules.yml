@@ -359,13 +359,31 @@ groups:
           description: 'The member''s logs say what is wrong with the new files.'
       - alert: KvdClientCertificateExpires
         expr: |-
-          min by (job, user) (kvd_authority_client_certificate_expiry_timestamp_seconds{job=~"kvd.*"}) - time() < 14 * 86400
+          min by (job, user) (kvd_authority_client_certificate_expiry_timestamp_seconds{job=~"kvd.*"} or kvd_authority_client_certificate_attention_expiry_timestamp_seconds{job=~"kvd.*"}) - time() < 14 * 86400
         for: 1h
         labels:
           severity: warning
         annotations:
           summary: 'The client certificate of user {{ $labels.user }} in {{ $labels.job }} expires in {{ $value | humanizeDuration }}.'
           description: 'Renew it with `kvctl client-certificate`, or revoke it if it is no longer needed.'
+      - alert: KvdClientRenewalOverdue
+        expr: |-
+          min by (job, user) (kvd_authority_client_certificate_attention_expiry_timestamp_seconds{job=~"kvd.*", condition="overdue"}) - time()
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The certificate of user {{ $labels.user }} in {{ $labels.job }} has not been renewed, and expires in {{ $value | humanizeDuration }}.'
+          description: 'Check `kvd-renew@.timer` and its journal on the application''s host, or revoke the certificate if it is no longer needed.'
+      - alert: KvdCAExpires
+        expr: |-
+          min by (job) (kvd_tls_expiry_timestamp_seconds{job=~"kvd.*", side="peer", what="trusted CA"} and on (job, instance) kvd_authority_signer{job=~"kvd.*"}) - time() < 90 * 86400
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The built-in CA of {{ $labels.job }} expires in {{ $value | humanizeDuration }}.'
+          description: 'Run `kvctl cluster rotate` on a signer, and give every client new files.'
       - alert: KvdClientCertificateInUseExpires
         expr: |-
           min by (job, user, address) (kvd_authority_client_certificate_in_use_expiry_timestamp_seconds{job=~"kvd.*"}) - time() < 14 * 86400

@@ -154,6 +154,7 @@ func TestCAAlertsAllowForOlderMembers(t *testing.T) {
 		tls     = "kvd_tls_expiry_timestamp_seconds"
 		program = "kvd_authority_client_certificate_expiry_timestamp_seconds"
 		inUse   = "kvd_authority_client_certificate_in_use_expiry_timestamp_seconds"
+		issued  = "kvd_authority_client_certificate_attention_expiry_timestamp_seconds"
 		day     = 86400
 	)
 	type shown map[string]int
@@ -170,12 +171,16 @@ func TestCAAlertsAllowForOlderMembers(t *testing.T) {
 		"no authority":           {[]shown{older, older}, ""},
 		"a program has time":     {[]shown{{signer: 1, program: 15 * day}}, ""},
 		"an old one is in use":   {[]shown{{signer: 1, program: 300 * day}, {signer: 0, inUse: 13 * day}}, "KvdClientCertificateInUseExpires"},
+		"a second key expires":   {[]shown{{signer: 1, program: 300 * day, issued + ` condition="other-key"`: 13 * day}}, "KvdClientCertificateExpires"},
+		"a renewal is overdue":   {[]shown{{signer: 1, issued + ` condition="overdue"`: 120 * day}}, "KvdClientRenewalOverdue"},
+		"the CA expires":         {[]shown{{signer: 1, tls + ` side="peer",what="trusted CA"`: 89 * day}}, "KvdCAExpires"},
 		"a program has not":      {[]shown{{signer: 1, program: 13 * day}, {signer: 1, program: 13 * day}}, "KvdClientCertificateExpires"},
 	} {
 		fmt.Fprintf(&cases, "  - name: %s\n    interval: 1m\n    input_series:\n", name)
 		for i, metrics := range c.members {
 			for metric, value := range metrics {
-				fmt.Fprintf(&cases, "      - {series: '%s{job=\"kvd\",instance=\"%d\"}', values: '%d+0x70'}\n", metric, i, value)
+				metric, labels, _ := strings.Cut(metric, " ")
+				fmt.Fprintf(&cases, "      - {series: '%s{job=\"kvd\",instance=\"%d\",%s}', values: '%d+0x70'}\n", metric, i, labels, value)
 			}
 		}
 		expected := "[]"
@@ -224,7 +229,10 @@ func TestAlertsAndDashboardQueryMetricsThatExist(t *testing.T) {
 	}
 	shown := exportedMetrics(t, tool)
 	// These have no series while all is well. The reference is generated from the declarations.
-	for _, name := range []string{"kvd_authority_rotation_start_timestamp_seconds", "kvd_tls_client_failing_seconds"} {
+	for _, name := range []string{
+		"kvd_authority_rotation_start_timestamp_seconds", "kvd_tls_client_failing_seconds",
+		"kvd_authority_client_certificate_attention_expiry_timestamp_seconds",
+	} {
 		shown[name] = strings.Contains(testkit.Read(t, "../../docs/reference/metrics.md"), "| `"+name+"` |")
 	}
 	for _, expr := range slices.Concat(rules, panels) {

@@ -52,6 +52,7 @@ func TestApplicationsConnectAsShown(t *testing.T) {
 
 	all := sessions(t, name, "<!-- tested with an application -->")
 	at := places{{"10.0.0.1:2379", member}, {"go run .", "./example"}}
+	at = append(at, place{"ls app", "ls app && mv app/* ."}) // The reader changes into the directory instead.
 	runAll(t, all, name, dir, at, "KVCTL_ENDPOINTS=unix://"+host.Socket())
 }
 

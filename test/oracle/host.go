@@ -116,3 +116,13 @@ func (h *Host) CreateCluster() string {
 	h.WaitReady()
 	return h.KvdCluster("create")
 }
+
+// JoinCluster makes the host a voter, and returns once it serves.
+func (h *Host) JoinCluster(token string) {
+	h.t.Helper()
+	h.KvdCluster("join", token)
+	h.Launch()
+	testkit.Retry(h.t, "the local socket exists", func(context.Context) error { _, err := os.Stat(h.Socket()); return err })
+	h.KvdCluster("join", token)
+	h.WaitReady()
+}

@@ -142,11 +142,7 @@ func (s *site) formCluster() {
 	}
 	token := regexp.MustCompile(`kvd1-\S+`).FindString(s.hosts[0].CreateCluster())
 	for _, h := range s.hosts[1:] {
-		h.KvdCluster("join", token)
-		h.Launch()
-		testkit.Retry(s.t, "the local socket exists", func(context.Context) error { _, err := os.Stat(h.Socket()); return err })
-		h.KvdCluster("join", token)
-		h.WaitReady()
+		h.JoinCluster(token)
 	}
 }
 

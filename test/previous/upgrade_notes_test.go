@@ -30,6 +30,10 @@ type upgradeNote struct {
 func upgradeNotes() []upgradeNote {
 	return []upgradeNote{
 		{
+			begins: "The commands that use the local socket", release: "1.12.0", script: revokeInAnotherCluster,
+			wrong: "Revoked", right: "belongs to cluster",
+		},
+		{
 			begins: "A running member keeps its peer certificate", release: "1.12.0", script: renewWithoutClientUsage,
 			wrong: "the other member rejects the certificate", right: "the other member serves",
 		},
@@ -267,4 +271,29 @@ func compareMissingFiles(t *testing.T, kvd, kvctl oracle.Binary) string {
 		return "they are equal"
 	}
 	return regexp.MustCompile("nothing to compare").FindString(output)
+}
+
+// revokeInAnotherCluster runs on a host of production, and names staging. It first checks the ways to name production.
+func revokeInAnotherCluster(t *testing.T, _, kvctl oracle.Binary) string {
+	testkit.RequireRoot(t)
+	production, staging := oracle.NewHost(t, "production"), oracle.NewHost(t, "staging")
+	dir := t.TempDir()
+	for _, h := range []*oracle.Host{production, staging} {
+		h.CreateCluster()
+		h.MustKvctl("client-certificate", "app", "--dir="+dir) // Only staging's files remain.
+	}
+	run := func(endpoint string, args ...string) (string, error) {
+		const onHost = `mount -t tmpfs tmpfs /run && mkdir /run/kvd && ln -s "$0" /run/kvd/kvd.sock && exec "$@"`
+		return oracle.Binary{Name: "kvctl", Path: "unshare"}.Run(t, append([]string{
+			"--mount", "sh", "-c", onHost, production.Socket(), kvctl.Path, "--endpoints=https://" + endpoint,
+			"--cacert=" + dir + "/ca.crt", "--cert=" + dir + "/app.crt", "--key=" + dir + "/app.key", "cluster",
+		}, args...)...)
+	}
+	for _, host := range []string{"127.0.0.1:", "localhost:", "0.0.0.0:"} {
+		if output, err := run(host+production.ClientPort, "certificates"); err != nil {
+			t.Errorf("production's own endpoint is rejected: %s", output)
+		}
+	}
+	output, _ := run("127.0.0.1:"+staging.ClientPort, "revoke", "app")
+	return regexp.MustCompile("Revoked|belongs to cluster").FindString(output)
 }

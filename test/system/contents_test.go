@@ -35,6 +35,7 @@ var files = []struct{ both, deb, rpm string }{
 	{both: `-rw-r--r-- root:root /usr/lib/tmpfiles\.d/kvd\.conf`},
 	{both: `-rw-r--r-- root:root /usr/lib/systemd/catalog/kvd\.catalog`},
 	{deb: `drwxr-x--- root:root /etc/kvd`, rpm: `drwxr-x--- root:kvd /etc/kvd`},
+	{rpm: `drwxr-xr-x root:root /etc/kvctl`},
 	{both: `-rw-r--r-- root:root /usr/share/kvd/kvd\.toml`},
 	{deb: `-rw-r----- root:root /etc/kvd/backup\.env`, rpm: `-rw-r----- root:kvd /etc/kvd/[a-z]+\.(toml|env)`},
 	{both: `-rw-r--r-- root:root /usr/share/man/man8/kvd[a-z-]*\.8\.gz`},

@@ -118,6 +118,7 @@ const olderVersion = "0.1.0-dev"
 type packages struct {
 	dir                          string
 	deb, rpm, olderDeb, olderRPM string // where a host has them
+	clientDeb, clientRPM         string
 	uncoordinatedDeb             string // of 1.7.2
 }
 
@@ -131,6 +132,8 @@ func collect() (packages, error) {
 	}{
 		{"system/kvd_*.deb", "dist", &p.deb},
 		{"system/kvd-*.rpm", "dist", &p.rpm},
+		{"system/kvctl_*.deb", "dist", &p.clientDeb},
+		{"system/kvctl-*.rpm", "dist", &p.clientRPM},
 		{"previous/kvd_*.deb", "previous", &p.olderDeb},
 		{"previous/kvd-*.rpm", "previous", &p.olderRPM},
 		{"uncoordinated/kvd_*.deb", "uncoordinated", &p.uncoordinatedDeb},

@@ -61,11 +61,13 @@ func TestTheTutorialsPassInOrderAfterTheQuickStart(t *testing.T) {
 		onHost, rest, _ := strings.Cut(text, "\n## 2. ")
 		_, withoutGo, _ := strings.Cut(rest, "\n## 3. ")
 		r.follow(strings.ReplaceAll(onHost, "\n$ ", "\nhost1# "), cluster)
-		r.run("apt-get install -y --no-install-recommends /languages/*.deb")
-		r.write("/root/files", cluster["host1"].run("tar -cz app.crt app.key ca.crt password | base64"))
-		r.write("/home/reader/kvd/example.py", codeBlock(text, "python"))
-		r.run("cd /home/reader/kvd && base64 -d /root/files | tar -xz && chown reader: app.crt app.key ca.crt password")
-		r.follow(withoutGo, nil)
+		r.run("apt-get install -y --no-install-recommends /languages/*.deb " + p.clientDeb)
+		r.write("/root/files", cluster["host1"].run("tar -cz app | base64"))
+		r.run("base64 -d /root/files | tar -xz -C /etc/kvctl")
+		r.write("/etc/kvctl/app/example.py", codeBlock(text, "python"))
+		_, asRoot, _ := strings.Cut(onHost, "On the application's host")
+		r.run("set -e; " + strings.ReplaceAll(codeBlock(asRoot, "sh"), "USER", "reader") + "systemctl start kvd-renew@app")
+		r.follow(strings.ReplaceAll(withoutGo, "\n$ ", "\n$ cd /etc/kvctl/app; "), nil)
 	})
 }
 

@@ -72,7 +72,8 @@ func CheckArguments(cmd *cobra.Command, args []string) error {
 // name.
 func IsPathFlag(f *pflag.Flag) bool {
 	last := f.Name[strings.LastIndex(f.Name, "-")+1:]
-	return f.Value.Type() != "bool" && slices.Contains([]string{"file", "dir", "cert", "cacert", "key", "output", "export"}, last)
+	return f.Value.Type() != "bool" &&
+		slices.Contains([]string{"file", "dir", "cert", "cacert", "key", "output", "export", "context"}, last)
 }
 
 // CheckPaths returns an error if a path among the flags and arguments of cmd begins with a ~ or a

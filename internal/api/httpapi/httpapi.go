@@ -92,6 +92,7 @@ type Server struct {
 	gatherer prometheus.Gatherer
 	registry prometheus.Registerer
 	metrics  *metrics
+	routes   map[string]http.HandlerFunc // see HandleClient
 }
 
 // New returns a Server. It serves the metrics from gatherer, and registers its own metrics with
@@ -108,8 +109,12 @@ func New(o Options, member Member, build Build, log *slog.Logger, registry prome
 		gatherer: gatherer,
 		registry: registry,
 		metrics:  newMetrics(registry, build),
+		routes:   map[string]http.HandlerFunc{},
 	}
 }
+
+// HandleClient adds a handler to the client ports. It must be called before Client.
+func (s *Server) HandleClient(pattern string, handler http.HandlerFunc) { s.routes[pattern] = handler }
 
 // Client returns the HTTP handler for the client ports. If services is not nil, the handler also
 // serves the RPCs as JSON under /v3/.
@@ -119,6 +124,9 @@ func (s *Server) Client(services Services) http.Handler {
 	mux.HandleFunc("/version", getOnly(s.version))
 	mux.HandleFunc("/kvd/version", getOnly(s.kvdVersion))
 	mux.HandleFunc("/debug/vars", getOnly(s.vars))
+	for pattern, handler := range s.routes {
+		mux.HandleFunc(pattern, handler)
+	}
 	if s.o.Pprof {
 		s.addProfiles(mux)
 	}

@@ -3,6 +3,7 @@ package apiclient
 import (
 	"bytes"
 	"context"
+	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -10,11 +11,15 @@ import (
 	"io/fs"
 	"net"
 	"net/http"
+	"net/netip"
 	"path/filepath"
 	"slices"
 	"strings"
 	"syscall"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
 	"google.golang.org/grpc"
 
 	"kvd/internal/transport/localhost"
@@ -129,6 +134,115 @@ func (t Transport) Socket() string {
 		return path
 	}
 	return filepath.Join(t.Local.Dir, SocketName)
+}
+
+// ErrNotLocalCluster means that the endpoints are not known to belong to the cluster of the local member.
+var ErrNotLocalCluster = errors.New("this command acts only on the cluster of this host's member")
+
+// CheckLocalCluster returns ErrNotLocalCluster unless an endpoint belongs to the local member's cluster, and none is
+// found to belong to another. It returns any other error if the local member does not respond.
+//
+// An operator may be about to replace the very certificate that the endpoints need, so an endpoint that does not
+// respond still counts if it has the address or the certificate of a member.
+func (c *Connector) CheckLocalCluster() error {
+	ctx, cancel := c.Context()
+	defer cancel()
+	isDefault := len(c.Spec.Endpoints) == 1 && addressOf(c.Spec.Endpoints[0]) == c.Local.Endpoint
+	if isDefault && errors.Is(c.CheckReachable(ctx, c.Local.Endpoint), syscall.ECONNREFUSED) {
+		return nil // DialContext would use the local socket too.
+	}
+	socket := "unix://" + c.Socket()
+	if err := c.CheckReachable(ctx, socket); err != nil {
+		return err
+	}
+	viaSocket := *c
+	viaSocket.Spec = &clientv3.ConfigSpec{
+		Endpoints: []string{socket}, DialTimeout: c.Spec.DialTimeout, Secure: &clientv3.SecureConfig{InsecureTransport: true},
+	}
+	local, err := viaSocket.identifyCluster(socket)
+	if err != nil && c.Spec.Auth != nil { // The Unix user may not be mapped to a user.
+		viaSocket.Spec.Auth = c.Spec.Auth
+		local, err = viaSocket.identifyCluster(socket)
+	}
+	if err != nil {
+		return err
+	}
+	var failures []string
+	for _, endpoint := range c.Spec.Endpoints {
+		if slices.Contains(local.addresses, addressOf(endpoint)) {
+			continue
+		}
+		switch named, err := c.identifyCluster(endpoint); {
+		case err == nil && named.id != local.id:
+			return fmt.Errorf("%w (%x), but %s belongs to cluster %x", ErrNotLocalCluster, local.id, endpoint, named.id)
+		case err != nil && !viaSocket.isAlias(local, addressOf(endpoint)):
+			failures = append(failures, fmt.Sprintf("%s (%v)", endpoint, err))
+		}
+	}
+	if len(failures) > 0 && len(failures) == len(c.Spec.Endpoints) {
+		return fmt.Errorf("%w, and cannot confirm that it is the cluster at %s", ErrNotLocalCluster, strings.Join(failures, ", "))
+	}
+	return nil
+}
+
+// clusterIdentity is what an endpoint reports about its cluster.
+type clusterIdentity struct {
+	id        uint64
+	addresses []string // of the members' client URLs, as host:port; a learner reports none
+	ownPorts  []string // of the responding member's client URLs
+}
+
+func (c *Connector) identifyCluster(endpoint string) (cluster clusterIdentity, err error) {
+	client, err := c.Dial(zap.NewNop(), endpoint)
+	if err != nil {
+		return cluster, err
+	}
+	defer client.Close()
+	if err := c.AwaitConnection(client); err != nil {
+		return cluster, err
+	}
+	ctx, cancel := c.Context()
+	defer cancel()
+	status, err := pb.NewMaintenanceClient(client.ActiveConnection()).Status(ctx, &pb.StatusRequest{})
+	cluster.id = status.GetHeader().GetClusterId()
+	if err != nil || status.GetIsLearner() {
+		return cluster, err
+	}
+	list, err := client.MemberList(ctx, clientv3.WithSerializable())
+	for _, m := range (*pb.MemberListResponse)(list).GetMembers() {
+		for _, u := range m.GetClientURLs() {
+			cluster.addresses = append(cluster.addresses, addressOf(u))
+			if _, port, err := net.SplitHostPort(addressOf(u)); err == nil && m.GetID() == status.GetHeader().GetMemberId() {
+				cluster.ownPorts = append(cluster.ownPorts, port)
+			}
+		}
+	}
+	return cluster, err
+}
+
+// isAlias reports whether an address at which a request has failed belongs to the local cluster. The server's certificate
+// decides if it can. Otherwise, the address must resolve to a member. c must use the local socket.
+func (c *Connector) isAlias(local clusterIdentity, address string) bool {
+	host, port, err := net.SplitHostPort(address)
+	if err != nil {
+		return false
+	}
+	ctx, cancel := c.Context()
+	defer cancel()
+	ips, _ := localhost.Lookup(ctx, net.DefaultResolver, host) // A name that does not resolve is no alias.
+	files := c.hostFiles()
+	asHost := c.withCertificate(files.Certificate, files.Key, files.Authorities)
+	if hasBuiltinCA := asHost != c; hasBuiltinCA {
+		err := asHost.CheckReachable(ctx, "https://"+address)
+		if _, isForeign := errors.AsType[x509.UnknownAuthorityError](err); err == nil || isForeign {
+			return !isForeign
+		}
+	}
+	return slices.ContainsFunc(ips, func(ip netip.Addr) bool {
+		ip = ip.Unmap()
+		isOwn := (ip.IsLoopback() || ip.IsUnspecified()) && slices.Contains(local.ownPorts, port)
+		return isOwn || slices.Contains(local.addresses, net.JoinHostPort(ip.String(), port))
+	})
 }
 
 // maxLocalResponseBytes limits the size of a response from the local socket.

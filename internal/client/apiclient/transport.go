@@ -48,13 +48,10 @@ func (t Transport) TLSConfig(endpoint string) (*tls.Config, error) {
 // CheckReachable opens a connection to an endpoint and closes it again. Unlike the client library,
 // which retries forever, it returns the reason for a failure.
 func (t Transport) CheckReachable(ctx context.Context, endpoint string) error {
-	network, address := "tcp", endpoint
-	switch u, err := url.Parse(endpoint); {
-	case strings.HasPrefix(endpoint, "unix:"), strings.HasPrefix(endpoint, "unixs:"):
+	network, address := "tcp", addressOf(endpoint)
+	if strings.HasPrefix(endpoint, "unix:") || strings.HasPrefix(endpoint, "unixs:") {
 		_, address, _ = strings.Cut(endpoint, ":")
 		network, address = "unix", strings.TrimPrefix(address, "//")
-	case err == nil && u.Host != "": // drop the scheme and any trailing slash
-		address = u.Host
 	}
 	secure, err := t.TLSConfig(endpoint)
 	if err != nil {
@@ -70,6 +67,14 @@ func (t Transport) CheckReachable(ctx context.Context, endpoint string) error {
 		return err
 	}
 	return conn.Close()
+}
+
+// addressOf returns a network endpoint without its scheme and any trailing slash.
+func addressOf(endpoint string) string {
+	if u, err := url.Parse(endpoint); err == nil && u.Host != "" {
+		return u.Host
+	}
+	return endpoint
 }
 
 // socketPath returns the path of a Unix socket endpoint. It accepts unix:///run/x and gRPC's form

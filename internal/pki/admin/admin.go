@@ -1,5 +1,5 @@
 // Package admin serves the admin API of the built-in CA: join tokens, issuing and revoking certificates, the policy
-// and CA rotation. It also provides the CA's warnings and metrics.
+// and CA rotation. It also renews client certificates, and provides the CA's warnings and metrics.
 //
 // The daemon mounts the endpoints on a member's local socket and authorizes the callers. Package adminclient is the
 // client.
@@ -42,6 +42,16 @@ type Server struct {
 	Fleet func() pki.Fleet
 	// InUse is pki.Host.InUse. It is called only if TLSDir is set.
 	InUse func() []pki.Use
+	// Users returns this member's view of the users.
+	Users func() Users
+
+	renewals renewalCounter
+}
+
+// Users is the part of auth.View that the server needs.
+type Users interface {
+	Enabled() bool // authentication is enabled
+	Exists(name string) bool
 }
 
 // An Endpoint is one route of the admin API.

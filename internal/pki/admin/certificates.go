@@ -102,7 +102,24 @@ func (s *Server) revoke(r *http.Request, ca *pki.CA) (any, error) {
 	for _, e := range found {
 		s.Logger.Info("revoked a certificate", "of", e.Of, "serial", e.Serial, "by", listen.UserOf(r))
 	}
-	return found, nil
+	var pending []string
+	if wait, err := time.ParseDuration(r.URL.Query().Get("wait")); err == nil { // An older kvctl does not wait.
+		ctx, cancel := context.WithTimeout(r.Context(), min(wait, surveyTimeout))
+		defer cancel()
+		fleet := s.Fleet()
+		pending = namesOf(fleet.AwaitRevocations(ctx, ca, s.Cluster.Known().Members()))
+	}
+	var response []revocation
+	for _, e := range found {
+		response = append(response, revocation{e, pending})
+	}
+	return response, nil
+}
+
+// revocation describes a revoked certificate.
+type revocation struct {
+	pki.Entry
+	Pending []string `json:"pending,omitempty"` // the members that may still accept it
 }
 
 // parentCA returns the signing request for a parent CA, and the signed certificate if there is one.
@@ -145,13 +162,14 @@ func (s *Server) certificateFiles(*http.Request) (any, error) {
 	}, err
 }
 
-// signingRequest requests a certificate for a user (User and Life) or for a member (Name and Host).
+// signingRequest requests a certificate for a user (User, Validity and Renewable) or for a member (Name and Host).
 type signingRequest struct {
-	Request  []byte `json:"request"` // PKCS #10
-	User     string `json:"user"`
-	Validity string `json:"life"`
-	Name     string `json:"name"`
-	Host     string `json:"host"`
+	Request   []byte `json:"request"` // PKCS #10
+	User      string `json:"user"`
+	Validity  string `json:"life"`
+	Renewable bool   `json:"renewable"`
+	Name      string `json:"name"`
+	Host      string `json:"host"`
 }
 
 func readSigningRequest(r *http.Request) (body signingRequest, request *x509.CertificateRequest, err error) {
@@ -174,11 +192,16 @@ func (s *Server) signClient(r *http.Request, ca *pki.CA) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	signed, err := ca.SignClient(request.PublicKey, body.User, ttl)
+	sign := ca.SignClient
+	if body.Renewable {
+		sign = ca.SignRenewableClient
+	}
+	signed, err := sign(request.PublicKey, body.User, ttl)
 	if err != nil {
 		return nil, err
 	}
-	s.Logger.Info("issued a client certificate", "user", body.User, "not-after", signed.NotAfter, "by", listen.UserOf(r))
+	s.Logger.Info("issued a client certificate",
+		"user", body.User, "not-after", signed.NotAfter, "renewable", body.Renewable, "by", listen.UserOf(r))
 	return signed, nil
 }
 

@@ -11,6 +11,7 @@ import (
 
 	"kvd/internal/base/clock"
 	"kvd/internal/pki"
+	"kvd/internal/pki/clientcert"
 	"kvd/internal/systemd"
 )
 
@@ -34,7 +35,7 @@ func (s *Server) warn(ctx context.Context, now time.Time, members int) {
 	}
 	current, past := splitUses(s.InUse(), now)
 	for _, u := range slices.Concat(earliest(current), earliest(past)) {
-		if u.NotAfter.Sub(now) < pki.ExpiryWarningPeriod(u.NotAfter.Sub(u.NotBefore)) {
+		if u.NotAfter.Sub(now) < clientcert.ExpiryWarningPeriod(u.NotAfter.Sub(u.NotBefore)) {
 			log.LogAttrs(ctx, slog.LevelWarn, "a client uses a certificate that expires soon; "+
 				"renew the certificate if necessary, and restart the application",
 				systemd.Message(systemd.MessageExpires), slog.String("user", u.User), slog.String("remote-addr", u.Address),
@@ -59,13 +60,43 @@ func (s *Server) warn(ctx context.Context, now time.Time, members int) {
 		log.Warn("failed to check when client certificates expire", "error", err)
 	}
 	for _, e := range expiries {
-		if left := e.At.Sub(now); left < pki.ExpiryWarningPeriod(e.Validity) {
-			message := fmt.Sprintf("the certificate of user %s expires soon; "+
-				"renew it (kvctl client-certificate %[1]s), or revoke it if it is no longer needed", e.User)
-			log.LogAttrs(ctx, slog.LevelWarn, message, systemd.Message(systemd.MessageExpires),
-				slog.Time("not-after", e.At), slog.Int("days-left", int(left/(24*time.Hour))))
+		var message string
+		switch left := e.NotAfter.Sub(now); {
+		case isOverdue(e, now):
+			message = "the renewal of a certificate of user %s is overdue; check kvd-renew@.timer on the application's host"
+		case left >= clientcert.ExpiryWarningPeriod(e.Lifetime()):
+			continue
+		case s.conditionOf(e, now) == clientcert.NoUser:
+			message = "the certificate of user %s expires soon, and that user does not exist; renew it only if a client uses it"
+		default:
+			message = "the certificate of user %s expires soon; renew it (kvctl client-certificate %[1]s)"
 		}
+		log.LogAttrs(ctx, slog.LevelWarn, fmt.Sprintf(message, e.User)+", or revoke it if it is no longer needed",
+			systemd.Message(systemd.MessageExpires), slog.String("serial", string(e.Serial)),
+			slog.Time("not-after", e.NotAfter), slog.Int("days-left", int(e.NotAfter.Sub(now)/(24*time.Hour))))
 	}
+}
+
+func isOverdue(e pki.Expiry, now time.Time) bool {
+	return e.Serial.IsRenewable() && now.After(e.OverdueAt())
+}
+
+// conditionOf returns why a certificate needs an operator's attention, or "" if it needs none.
+func (s *Server) conditionOf(e pki.Expiry, now time.Time) clientcert.Condition {
+	expiresSoon := !e.Serial.IsRenewable() && e.NotAfter.Sub(now) < clientcert.MaxExpiryWarningPeriod
+	switch users := s.Users(); {
+	case users.Enabled() && !users.Exists(e.User):
+		return clientcert.NoUser
+	case isOverdue(e, now):
+		return clientcert.Overdue
+	case expiresSoon && e.HasNewerKey:
+		return clientcert.OtherKey
+	case expiresSoon:
+		return clientcert.Expiring
+	case e.FromOldCA:
+		return clientcert.OldCA
+	}
+	return ""
 }
 
 // maxClientsNamed limits the log lines and metric series that clients can cause.
@@ -96,18 +127,20 @@ func earliest(uses []pki.Use) (first []pki.Use) {
 
 // collector exports whether this member is a signer, and which client certificates expire next.
 type collector struct {
-	keyring                         *pki.Keyring
-	inUse                           func() []pki.Use
+	server                          *Server
 	uses, useExpiry, signer, expiry *prometheus.Desc
-	pastExpiry, idle                *prometheus.Desc
+	pastExpiry, idle, attention     *prometheus.Desc
 	rotation, parent                *prometheus.Desc
 }
 
-// NewCollector returns the collector of the CA's metrics. inUse is pki.Host.InUse.
-func NewCollector(keyring *pki.Keyring, inUse func() []pki.Use) prometheus.Collector {
+// NewCollector returns the collector of the CA's metrics.
+func NewCollector(s *Server) prometheus.Collector {
 	return collector{
-		keyring: keyring,
-		inUse:   inUse,
+		server: s,
+		attention: prometheus.NewDesc("kvd_authority_client_certificate_attention_expiry_timestamp_seconds",
+			"Unix time at which an issued client certificate expires, for up to 100 that need attention. The condition is expiring, "+
+				"other-key (expiring, and replaced only for another key), overdue (not renewed), no-user or old-ca.",
+			[]string{"user", "serial", "condition"}, nil),
 		uses: prometheus.NewDesc("kvd_authority_client_certificates_in_use",
 			"Client certificates in use on this member, counted once for each client address.", nil, nil),
 		useExpiry: prometheus.NewDesc("kvd_authority_client_certificate_in_use_expiry_timestamp_seconds",
@@ -116,7 +149,7 @@ func NewCollector(keyring *pki.Keyring, inUse func() []pki.Use) prometheus.Colle
 		signer: prometheus.NewDesc("kvd_authority_signer",
 			"Whether this member has the CA keys and can issue certificates (1) or not (0).", nil, nil),
 		expiry: prometheus.NewDesc("kvd_authority_client_certificate_expiry_timestamp_seconds",
-			"Unix time of the earliest expiry among the client certificates that have not been replaced or revoked.",
+			"Unix time of the earliest expiry among the users' newest client certificates, except those that are renewed on time.",
 			[]string{"user"}, nil),
 		pastExpiry: prometheus.NewDesc("kvd_authority_client_certificate_idle_expiry_timestamp_seconds",
 			"Unix time at which a client certificate expires that was presented within an hour but is no longer in use, "+
@@ -139,13 +172,14 @@ func (c collector) Describe(to chan<- *prometheus.Desc) {
 	to <- c.expiry
 	to <- c.pastExpiry
 	to <- c.idle
+	to <- c.attention
 	to <- c.rotation
 	to <- c.parent
 }
 
 // Collect implements prometheus.Collector.
 func (c collector) Collect(to chan<- prometheus.Metric) {
-	uses, past := splitUses(c.inUse(), time.Now())
+	uses, past := splitUses(c.server.InUse(), time.Now())
 	to <- prometheus.MustNewConstMetric(c.uses, prometheus.GaugeValue, float64(len(uses)))
 	for _, u := range earliest(uses) {
 		to <- prometheus.MustNewConstMetric(c.useExpiry, prometheus.GaugeValue, float64(u.NotAfter.Unix()), u.User, u.Address)
@@ -154,7 +188,7 @@ func (c collector) Collect(to chan<- prometheus.Metric) {
 		to <- prometheus.MustNewConstMetric(c.pastExpiry, prometheus.GaugeValue, float64(u.NotAfter.Unix()), u.User, u.Address)
 		to <- prometheus.MustNewConstMetric(c.idle, prometheus.GaugeValue, u.Idle.Seconds(), u.User, u.Address)
 	}
-	ca := c.keyring.CA()
+	ca := c.server.Keyring.CA()
 	isSigner := 0.0
 	if ca != nil {
 		isSigner = 1
@@ -168,7 +202,23 @@ func (c collector) Collect(to chan<- prometheus.Metric) {
 			to <- prometheus.MustNewConstMetric(desc, prometheus.GaugeValue, float64(at.Unix()))
 		}
 	}
-	if expiries, err := ca.Expiries(); err == nil && len(expiries) > 0 { // Monitor logs the error.
-		to <- prometheus.MustNewConstMetric(c.expiry, prometheus.GaugeValue, float64(expiries[0].At.Unix()), expiries[0].User)
+	if expiries, err := ca.Expiries(); err == nil { // Monitor logs the error.
+		c.collectIssued(to, expiries, time.Now())
+	}
+}
+
+func (c collector) collectIssued(to chan<- prometheus.Metric, expiries []pki.Expiry, now time.Time) {
+	// Released versions of kvctl read only one series of this metric.
+	first := slices.IndexFunc(expiries, func(e pki.Expiry) bool { return isOverdue(e, now) || !e.Serial.IsRenewable() && !e.HasNewerKey })
+	if first >= 0 {
+		to <- prometheus.MustNewConstMetric(c.expiry, prometheus.GaugeValue, float64(expiries[first].NotAfter.Unix()), expiries[first].User)
+	}
+	reported := 0
+	for _, e := range expiries {
+		if condition := c.server.conditionOf(e, now); condition != "" && reported < clientcert.MaxReported {
+			reported++
+			to <- prometheus.MustNewConstMetric(c.attention, prometheus.GaugeValue, float64(e.NotAfter.Unix()),
+				e.User, string(e.Serial), string(condition))
+		}
 	}
 }

@@ -1,16 +1,20 @@
 package admin
 
 import (
+	"crypto"
 	"fmt"
 	"log/slog"
 	"os"
+	"regexp"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
 	"kvd/internal/pki"
+	"kvd/internal/pki/clientcert"
 	"kvd/internal/storage/datadir"
 	"kvd/internal/testkit"
 )
@@ -22,6 +26,12 @@ func newFiles(t *testing.T) pki.Files {
 	return pki.Files{Dir: datadir.Dir{Root: root}}
 }
 
+// allBut has every user except one.
+type allBut string
+
+func (allBut) Enabled() bool                   { return true }
+func (missing allBut) Exists(name string) bool { return name != string(missing) }
+
 // runMonitor opens the CA of a data directory, and returns the monitor's warnings and metrics.
 func runMonitor(t *testing.T, files pki.Files, now time.Time, uses ...pki.Use) (warnings, metrics string) {
 	t.Helper()
@@ -29,9 +39,10 @@ func runMonitor(t *testing.T, files pki.Files, now time.Time, uses ...pki.Use) (
 	logger := slog.New(slog.NewTextHandler(&log, nil))
 	keyring := testkit.Value(pki.OpenKeyring(pki.Files{Dir: files.Dir}, logger))(t) // without the secret
 	s := &Server{Keyring: keyring, Logger: logger, InUse: func() []pki.Use { return uses }}
+	s.Users = func() Users { return allBut("deleted") }
 	s.warn(t.Context(), now, minMembersToShare)
 	registry := prometheus.NewPedanticRegistry()
-	registry.MustRegister(NewCollector(keyring, s.InUse))
+	registry.MustRegister(NewCollector(s))
 	families := testkit.Value(registry.Gather())(t)
 	for _, f := range families {
 		for _, metric := range f.GetMetric() {
@@ -53,7 +64,7 @@ func TestMonitorWarnsAboutExpiringClientCertificates(t *testing.T) {
 	testkit.Must(t, err)
 	made := testkit.Value(a.SignClient(key.Public(), "app", 365*24*time.Hour))(t)
 	want := fmt.Sprintf("kvd_authority_client_certificate_expiry_timestamp_seconds app %d\nkvd_authority_client_certificates_in_use 0\nkvd_authority_signer 1\n", made.NotAfter.Unix())
-	for left, warned := range map[time.Duration]bool{pki.MaxExpiryWarningPeriod + time.Hour: false, pki.MaxExpiryWarningPeriod - time.Hour: true} {
+	for left, warned := range map[time.Duration]bool{clientcert.MaxExpiryWarningPeriod + time.Hour: false, clientcert.MaxExpiryWarningPeriod - time.Hour: true} {
 		warnings, metrics := runMonitor(t, files, made.NotAfter.Add(-left))
 		if strings.Contains(warnings, "kvctl client-certificate app") != warned || metrics != want {
 			t.Errorf("%v before expiry: %s\n%s", left, warnings, metrics)
@@ -114,4 +125,32 @@ func TestRotationAndIdleClientAreExported(t *testing.T) {
 	}
 	_, metrics := runMonitor(t, files, time.Now(), pki.Use{User: "job", Address: "10.0.0.9", Idle: 4 * time.Minute})
 	testkit.Contains(t, metrics, fmt.Sprint("rotation_start_timestamp_seconds ", a.RotationStart().Unix()), "idle_seconds 10.0.0.9 job 240")
+}
+
+func TestEveryCertificateThatNeedsAttentionIsNamed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const day = 24 * time.Hour
+		files := newFiles(t)
+		testkit.Must(t, pki.Create(files, time.Now()))
+		a := testkit.Value(pki.Open(files))(t)
+		issue := func(sign func(crypto.PublicKey, string, time.Duration) (*pki.ClientCertificate, error), user string, days time.Duration) {
+			key, _, err := pki.NewKey()
+			testkit.Must(t, err)
+			testkit.Value(sign(key.Public(), user, days*day))(t)
+		}
+		issue(a.SignClient, "deleted", 251)
+		issue(a.SignClient, "job", 252)
+		issue(a.SignClient, "root", 253)
+		issue(a.SignRenewableClient, "late", 365)
+		time.Sleep(250 * day)
+		issue(a.SignClient, "root", 365)
+		issue(a.SignRenewableClient, "punctual", 2)
+		warnings, metrics := runMonitor(t, files, time.Now())
+		testkit.Contains(t, warnings, "that user does not exist", "client-certificate job", "client-certificate root", "user late is overdue")
+		metrics = regexp.MustCompile(` [0-9a-f]{40}`).ReplaceAllString(metrics, "")
+		testkit.Contains(t, metrics, "no-user deleted", "expiring job", "other-key root", "overdue late")
+		if strings.Contains(warnings+metrics, "punctual") {
+			t.Errorf("a certificate that is renewed on time is named:\n%s%s", warnings, metrics)
+		}
+	})
 }

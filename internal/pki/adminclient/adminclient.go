@@ -44,10 +44,16 @@ func (c Client) List() (all []Entry, err error) {
 	return all, err
 }
 
+// Revocation describes a revoked certificate.
+type Revocation struct {
+	Entry
+	Pending []string `json:"pending"` // the members that may still accept it; kvd 1.13 and earlier do not tell
+}
+
 // Revoke revokes all client certificates of the given user, or the certificate with the given
-// serial number. It returns the revoked certificates.
-func (c Client) Revoke(userOrSerial string) (revoked []Entry, err error) {
-	err = c.Call(http.MethodDelete, "/certificates/"+url.PathEscape(userOrSerial), nil, &revoked)
+// serial number. It returns the revoked certificates once all members have confirmed, or after at most wait.
+func (c Client) Revoke(userOrSerial string, wait time.Duration) (revoked []Revocation, err error) {
+	err = c.Call(http.MethodDelete, "/certificates/"+url.PathEscape(userOrSerial)+"?wait="+url.QueryEscape(wait.String()), nil, &revoked)
 	return revoked, err
 }
 

@@ -20,16 +20,27 @@ func TestKeyIsWrittenThroughSymlinkAndStaysPrivate(t *testing.T) {
 func TestRenewalKeepsFileModesAndReplacesEmptyKey(t *testing.T) {
 	dir := OutputDir(t.TempDir())
 	c := Client{Call: func(string, string, any, any) error { return nil }}
-	files := testkit.Value(c.IssueClient(dir, "ann", time.Hour))(t)
+	files := testkit.Value(c.IssueClient(dir, "ann", time.Hour, false))(t)
 	paths := []string{files.Cert, files.Key, files.CA}
 	for _, path := range paths {
 		testkit.Must(t, os.Chmod(path, 0o640))
 	}
 	testkit.Must(t, os.Truncate(files.Key, 0))
-	testkit.Value(c.IssueClient(dir, "ann", time.Hour))(t)
+	testkit.Value(c.IssueClient(dir, "ann", time.Hour, false))(t)
 	for _, path := range paths {
 		if info := testkit.Value(os.Stat(path))(t); info.Mode() != 0o640 || path == files.Key && info.Size() == 0 {
 			t.Errorf("%s has the mode %v and %d bytes", path, info.Mode(), info.Size())
 		}
+	}
+}
+
+func TestSignerThatIgnoresRenewabilityChangesNoFile(t *testing.T) {
+	dir := OutputDir(t.TempDir())
+	older := Client{Call: func(_, _ string, _, response any) error {
+		response.(*clientCertificate).Certificate = []byte(testkit.Read(t, testkit.NewCA(t).Issue("ann").CertFile))
+		return nil
+	}}
+	if _, err := older.IssueClient(dir, "ann", time.Hour, true); err == nil || dir.has("ann.crt") {
+		t.Errorf("got the error %v; the file exists: %t", err, dir.has("ann.crt"))
 	}
 }

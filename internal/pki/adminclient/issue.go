@@ -5,9 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"os"
 	"os/exec"
 	"strings"
 	"time"
+
+	"kvd/internal/pki/clientcert"
 )
 
 // ClientFiles holds the paths of the files that were written for a client, and the expiry of its certificate.
@@ -15,30 +18,46 @@ type ClientFiles struct {
 	Cert, Key, CA string
 	NotAfter      time.Time
 	Renewed       bool // the certificate has replaced a file
+	KeyWasRevoked bool // another certificate for the same key is revoked
 }
 
 // clientCertificate is an issued client certificate. It mirrors pki.ClientCertificate.
 type clientCertificate struct {
-	Certificate []byte    `json:"certificate"`
-	TrustBundle []byte    `json:"authorities"`
-	NotAfter    time.Time `json:"ends"`
+	Certificate   []byte    `json:"certificate"`
+	TrustBundle   []byte    `json:"authorities"`
+	NotAfter      time.Time `json:"ends"`
+	KeyWasRevoked bool      `json:"key-was-revoked"`
 }
 
-func (c Client) signClient(csr []byte, user string, validity time.Duration) (issued clientCertificate, err error) {
-	request := map[string]any{"request": csr, "user": user, "life": validity.String()}
+func (c Client) signClient(csr []byte, user string, validity time.Duration, renewable bool) (issued clientCertificate, err error) {
+	request := map[string]any{"request": csr, "user": user, "life": validity.String(), "renewable": renewable}
 	err = c.Call(http.MethodPost, "/certificates/client", request, &issued)
+	if err == nil && renewable && !clientcert.IsRenewablePEM(issued.Certificate) {
+		err = errors.New("this member runs kvd 1.13 or older, which cannot issue renewable certificates; " +
+			"upgrade and restart it, or use another signer")
+	}
 	return issued, err
+}
+
+// HasRenewable reports whether the directory has a renewable certificate for a user.
+func (d OutputDir) HasRenewable(user string) bool {
+	text, err := os.ReadFile(d.Path(user + ".crt"))
+	return err == nil && clientcert.IsRenewablePEM(text)
 }
 
 // IssueClient obtains a client certificate and writes USER.crt, USER.key and ca.crt. If USER.key exists, the
 // certificate is issued for that key.
-func (c Client) IssueClient(out OutputDir, user string, validity time.Duration) (*ClientFiles, error) {
+func (c Client) IssueClient(out OutputDir, user string, validity time.Duration, renewable bool) (*ClientFiles, error) {
 	key, csr, err := out.key(user+".key", user)
 	if err != nil {
 		return nil, fileError(err)
 	}
 	renewed := out.has(user + ".crt")
-	issued, err := c.signClient(csr, user, validity)
+	// The signer checks this too, but does not know the keys of certificates from kvd 1.13 and earlier.
+	if isReused := key.text == nil; isReused && renewed && renewable && !out.HasRenewable(user) {
+		return nil, clientcert.ErrMixedKinds
+	}
+	issued, err := c.signClient(csr, user, validity, renewable)
 	if err != nil {
 		return nil, err
 	}
@@ -47,11 +66,12 @@ func (c Client) IssueClient(out OutputDir, user string, validity time.Duration) 
 		return nil, fileError(err)
 	}
 	return &ClientFiles{
-		Cert:     out.Path(user + ".crt"),
-		Key:      out.Path(user + ".key"),
-		CA:       out.Path("ca.crt"),
-		NotAfter: issued.NotAfter,
-		Renewed:  renewed,
+		Cert:          out.Path(user + ".crt"),
+		Key:           out.Path(user + ".key"),
+		CA:            out.Path("ca.crt"),
+		NotAfter:      issued.NotAfter,
+		Renewed:       renewed,
+		KeyWasRevoked: issued.KeyWasRevoked,
 	}, nil
 }
 
@@ -76,7 +96,7 @@ func (c Client) IssueSealedClient(out OutputDir, user string, validity time.Dura
 		return nil, fmt.Errorf("%w: %w\n%s", ErrEncrypt, err, strings.TrimSpace(stderr.String()))
 	}
 	renewed := out.has(user + ".crt")
-	issued, err := c.signClient(csr, user, validity)
+	issued, err := c.signClient(csr, user, validity, false)
 	if err != nil {
 		return nil, err
 	}

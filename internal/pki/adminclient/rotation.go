@@ -34,6 +34,10 @@ type Dependents struct {
 	Users   []string `json:"programs"` // have no certificate from the new CA
 	Clients []Use    `json:"clients"`
 	Unknown []string `json:"unknown"` // why Clients may be incomplete
+
+	// These keys have no certificate from the new CA, although their users do.
+	OrdinaryKeys  []string `json:"ordinary-keys"`
+	RenewableKeys []string `json:"renewable-keys"`
 }
 
 // Use says that a client has presented a certificate. It mirrors pki.Use.
@@ -55,7 +59,9 @@ func (r Rotation) awaitsClients() bool {
 	return r.AtLastStep() && (!r.isEmpty() || !r.Until.IsZero() || len(r.ExternalCAs) > 0)
 }
 
-func (d Dependents) isEmpty() bool { return len(d.Users)+len(d.Clients)+len(d.Unknown) == 0 }
+func (d Dependents) isEmpty() bool {
+	return len(d.Users)+len(d.RenewableKeys)+len(d.Clients)+len(d.Unknown) == 0
+}
 
 // Rotation returns the state of the rotation, and changes nothing.
 func (c Client) Rotation() (Rotation, error) { return c.postRotation(nil) }

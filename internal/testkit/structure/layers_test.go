@@ -21,7 +21,7 @@ var layers = []layer{
 	{"utilities", `api/admission api/usage base/atomicfile base/clock base/etcdversion base/invariant base/metric base/prefetch
 		base/prose base/roff base/table base/terminal < base/terminal/progress base/textfile base/threshold base/userpath base/wire
 		cluster/kvhash cluster/procedure cluster/quorum doctor/notice doctor/symptom storage/entries storage/vfs systemd
-		cluster/hoststate transport/localhost transport/srv`},
+		cluster/hoststate pki/clientcert transport/localhost transport/srv`},
 	{"I/O", `api/credential cluster/restart/rolling daemon/logging daemon/memlimit storage/datadir storage/store storage/wal
 		transport/httpproxy transport/listen transport/http2 < transport/rpc`},
 	{"model", `state/auth state/lease state/member state/mvcc`},
@@ -34,7 +34,7 @@ var layers = []layer{
 		proxy/keyrange < proxy/leasing < proxy proxy/tcpproxy`},
 	{"startup and clients", `doctor < client/apiclient < client/apiclient/memberlist client/browse < client/keys replica/bootstrap`},
 	{"tools", `backup/restore/putback base/manual cluster/autorejoin config/etcdconfig < config doctor/support storage/offline ui
-		client/loadtest client/mirror client/snapshotfile
+		client/certdir client/loadtest client/mirror client/snapshotfile
 		client/subprocess client/txnsyntax`},
 	{"assembly", `backup/external cluster/survey/remote daemon/record < daemon systemd/units`},
 	{"provisioning", `cluster/provision cluster/takeover`},

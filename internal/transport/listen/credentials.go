@@ -57,6 +57,9 @@ type Policy struct {
 	// EndWithCertificate closes a client's connection when its certificate expires. It also makes
 	// Uses remember the certificates of closed connections.
 	EndWithCertificate bool
+	// ReconnectAt, if not nil, returns an earlier time at which EndWithCertificate closes the connections that
+	// are open then, or zero. Later connections last until the certificate expires.
+	ReconnectAt func(*x509.Certificate) time.Time
 	// ReportDistrust makes FailingClients include the clients that reject this side's certificate.
 	ReportDistrust bool
 	// CheckPresented, if not nil, can reject the certificate that this member presents to servers.

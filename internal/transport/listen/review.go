@@ -31,15 +31,29 @@ func (c *Credentials) track(conn *conn) {
 	conn.reviewedIn = &c.open
 	if c.policy.EndWithCertificate && len(conn.clientCert.certs) > 0 {
 		conn.rememberedIn = &c.past
-		expiry := conn.clientCert.certs[0].NotAfter
-		conn.mu.Lock()
-		conn.setTimerLocked(time.Until(expiry), func() {
-			c.disconnect(conn, fmt.Errorf("the certificate expired at %s", expiry.Format(time.RFC3339)))
-		})
-		conn.mu.Unlock()
+		c.scheduleEnd(conn, conn.clientCert.certs[0])
 	}
 	c.open.add(conn)
 	c.review(conn)
+}
+
+// scheduleEnd implements Policy.EndWithCertificate.
+func (c *Credentials) scheduleEnd(conn *conn, cert *x509.Certificate) {
+	conn.mu.Lock()
+	defer conn.mu.Unlock()
+	if c.policy.ReconnectAt != nil {
+		if wait := time.Until(c.policy.ReconnectAt(cert)); wait > 0 {
+			conn.setTimerLocked(wait, func() {
+				conn.closeAfter(c.grace)
+				conn.log.Info("closing a connection so that the client presents its renewed certificate",
+					"remote-addr", conn.RemoteAddr().String(), "common-name", cert.Subject.CommonName)
+			})
+			return
+		}
+	}
+	conn.setTimerLocked(time.Until(cert.NotAfter), func() {
+		c.disconnect(conn, fmt.Errorf("the certificate expired at %s", cert.NotAfter.Format(time.RFC3339)))
+	})
 }
 
 // Review dismisses the open connections whose clients are no longer accepted. It runs automatically

@@ -1,0 +1,40 @@
+package main
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"kvd/internal/testkit"
+)
+
+func TestContextThatNamesNoSingleClusterIsRejected(t *testing.T) {
+	t.Parallel()
+	home := t.TempDir()
+	for name, content := range map[string]string{
+		"two/a.crt": "", "two/a.key": "", "two/b.crt": "", "two/b.key": "",
+		"partial/a.crt": "", "partial/a.key": "", "partial/._a.crt": "", "partial/._a.key": "",
+		"plain/a.crt": "", "plain/a.key": "", "plain/endpoints": "http://127.0.0.1:1\n",
+		"keyless/a.crt": "",
+	} {
+		path := filepath.Join(home, ".config/kvctl", name)
+		testkit.Must(t, os.MkdirAll(filepath.Dir(path), 0o700))
+		testkit.Must(t, os.WriteFile(path, []byte(content), 0o600))
+	}
+	for _, c := range []struct{ variable, line, want string }{
+		{"", "--context= get a", "unset shell variable"},
+		{"", "--context=mistyped get a", "no directory of that name in " + home},
+		{"", "--context=two get a", "several users (a, b)"},
+		{"", "--context=partial get a", "issue one with --renewable or --for=kvctl"},
+		{"", "--context=plain get a", "form https://HOST:PORT"},
+		{"", "--context=keyless get a", "no pair of USER.crt and USER.key"},
+		{"", "--context=plain --cert=a get a", "cannot be combined with --cert"},
+		{"ETCDCTL_ENDPOINTS=127.0.0.1:1", "--context=plain get a", "ETCDCTL_ENDPOINTS"},
+		{"", "client-certificate app --renew --endpoints=127.0.0.1:1", "omit --endpoints and app"},
+	} {
+		if r := runWith([]string{"HOME=" + home, c.variable}, "", strings.Fields(c.line)); !strings.Contains(r.errs, c.want) {
+			t.Errorf("%s: got %q, want %q", c.line, r.errs, c.want)
+		}
+	}
+}

@@ -1,0 +1,199 @@
+package pki
+
+import (
+	"crypto/x509"
+	"io/fs"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"kvd/internal/pki/clientcert"
+	"kvd/internal/testkit"
+)
+
+const renewableLifetime = 10 * time.Hour
+
+func (f *testFleet) signRenewable(a *CA, user string) *x509.Certificate {
+	f.t.Helper()
+	return certIn(f.t, testkit.Value(a.SignRenewableClient(newKey(f.t).Public(), user, renewableLifetime))(f.t).Certificate)
+}
+
+// renew lets the renewal of a certificate become due, and returns its successor.
+func (f *testFleet) renew(a *CA, cert *x509.Certificate) *x509.Certificate {
+	f.t.Helper()
+	f.now = clientcert.PeriodOf(cert).DueAt().Add(time.Second)
+	return certIn(f.t, testkit.Value(a.RenewClient(cert))(f.t).Certificate)
+}
+
+// otherSigner returns a signer that has a's keys and records, and learns of no later change.
+func (f *testFleet) otherSigner(a *CA) *CA {
+	other := newCA(inMemory(f.t), a.current(), a.now)
+	sendRecords(f.t, a, other)
+	return other
+}
+
+func sendRecords(t *testing.T, from, to *CA) {
+	testkit.Must(t, to.mergeIssued(testkit.Value(from.unexpired())(t)))
+}
+
+func TestRenewalKeepsTheKeyUserAndLifetimeAndLeavesFewRecords(t *testing.T) {
+	f := newFleet(t)
+	a := f.open()
+	first := f.signRenewable(a, "app")
+	idle := f.otherSigner(a)
+	cert := first
+	for range 20 {
+		if early := testkit.Value(a.RenewClient(cert))(t); early != nil {
+			t.Fatal("a new certificate was renewed")
+		}
+		next := f.renew(a, cert)
+		if repeated := f.renew(a, cert); !slices.Equal(next.RawTBSCertificate, repeated.RawTBSCertificate) {
+			t.Fatal("a repeated request got another certificate")
+		}
+		cert = next
+		sendRecords(t, a, idle)
+	}
+	if !sameKey(cert, first) || cert.Subject.CommonName != "app" || clientcert.PeriodOf(cert).Lifetime() != renewableLifetime {
+		t.Errorf("the last certificate is for %s, and has the period %v", cert.Subject, clientcert.PeriodOf(cert))
+	}
+	for _, signer := range []*CA{a, idle} {
+		if records := testkit.Value(fs.ReadDir(signer.files.Root.FS(), issuedDirectory))(t); len(records) > 3 {
+			t.Errorf("a signer has %d records", len(records))
+		}
+	}
+}
+
+func TestRenewalIsDenied(t *testing.T) {
+	for reason, present := range map[string]func(*testFleet, *CA, *x509.Certificate) *x509.Certificate{
+		"without --renewable": func(f *testFleet, a *CA, cert *x509.Certificate) *x509.Certificate {
+			_, err := a.SignClient(cert.PublicKey, "app", renewableLifetime)
+			wantError(t, err, "both ordinary and renewable")
+			return certIn(t, f.signClient(a, "app", renewableLifetime).Certificate)
+		},
+		"has expired": func(f *testFleet, _ *CA, cert *x509.Certificate) *x509.Certificate {
+			f.now = cert.NotAfter
+			return cert
+		},
+		"is revoked": func(f *testFleet, a *CA, cert *x509.Certificate) *x509.Certificate {
+			next := f.renew(a, cert)
+			if revoked := testkit.Value(a.Revoke(string(clientcert.SerialOf(cert))))(t); len(revoked) != 2 {
+				t.Errorf("the revoked certificates are %+v", revoked)
+			}
+			return next
+		},
+		"no record": func(f *testFleet, a *CA, _ *x509.Certificate) *x509.Certificate {
+			return f.signRenewable(f.otherSigner(a), "app")
+		},
+		"CA has been replaced": func(f *testFleet, a *CA, _ *x509.Certificate) *x509.Certificate {
+			stolen := a.current().clients
+			testkit.Value(a.Rotate())(t)
+			f.passes(a, 3)
+			onRecord := f.signRenewable(a, "app") // The old CA signs a copy of it.
+			return certIn(t, testkit.Value(stolen.issue(onRecord, onRecord.PublicKey))(t))
+		},
+	} {
+		f := newFleet(t)
+		a := f.open()
+		cert := present(f, a, f.signRenewable(a, "app"))
+		f.now = f.now.Add(renewableLifetime * 3 / 4)
+		_, err := a.RenewClient(cert)
+		wantError(t, err, reason)
+	}
+}
+
+func TestRenewalThatRacesARevocationGainsNothing(t *testing.T) {
+	f := newFleet(t)
+	a := f.open()
+	cert := f.signRenewable(a, "app")
+	behind := f.otherSigner(a)
+	testkit.Value(a.Revoke("app"))(t)
+	next := f.renew(behind, cert)
+	if !testkit.Value(a.revoked())(t).Has(next) {
+		t.Error("members accept a successor that the revoking signer does not know")
+	}
+	sendRecords(t, behind, a)
+	f.now = cert.NotAfter.Add(time.Minute)
+	if !testkit.Value(a.revoked())(t).Has(next) {
+		t.Error("the successor works once the revoked certificate has expired")
+	}
+}
+
+func TestRenewalThatRacesARotationStaysWithTheOldCA(t *testing.T) {
+	f := newFleet(t)
+	a := f.open()
+	cert := f.signRenewable(a, "app")
+	behind := f.otherSigner(a)
+	testkit.Value(a.Rotate())(t)
+	f.passes(a, 3)
+	testkit.Value(a.SignRenewableClient(cert.PublicKey, "app", renewableLifetime))(t)
+	next := f.renew(behind, cert)
+	sendRecords(t, behind, a)
+	f.passes(a, 3)
+	if a.current().clients.issuerOf(next) != nil {
+		t.Error("the successor keeps the old CA trusted, or comes from the new one")
+	}
+}
+
+func TestRevokedKeyIsCertifiedOnlyAsBefore(t *testing.T) {
+	f := newFleet(t)
+	a := f.open()
+	ordinary := certIn(t, f.signClient(a, "app", time.Hour).Certificate).PublicKey
+	renewable := f.signRenewable(a, "app").PublicKey
+	testkit.Value(a.Revoke("app"))(t)
+	again := testkit.Value(a.SignClient(ordinary, "app", time.Hour))(t)
+	if !again.KeyWasRevoked || testkit.Value(a.revoked())(t).Has(certIn(t, again.Certificate)) {
+		t.Errorf("an ordinary key must get a working certificate and a warning; warning: %t", again.KeyWasRevoked)
+	}
+	_, err := a.SignRenewableClient(ordinary, "app", time.Hour)
+	wantError(t, err, "is revoked")
+	_, err = a.SignClient(renewable, "app", time.Hour)
+	wantError(t, err, "is revoked")
+}
+
+func TestRotationNamesEachKeyButWaitsOnlyForRenewableOnes(t *testing.T) {
+	f := newFleet(t)
+	a := f.open()
+	f.signClient(a, "script", renewableLifetime)
+	renewable := f.signRenewable(a, "app")
+	testkit.Value(a.Rotate())(t)
+	f.passes(a, 3)
+	f.signClient(a, "script", renewableLifetime)
+	f.signRenewable(a, "app")
+	f.now = f.now.Add(2 * maxClientGrace)
+	f.passes(a, 2)
+	if r := testkit.Value(a.rotation(noClients))(t); len(r.OrdinaryKeys) != 1 || len(r.RenewableKeys) != 1 || len(r.Users) > 0 {
+		t.Fatalf("the rotation is %+v", r)
+	}
+	testkit.Value(a.Revoke(string(clientcert.SerialOf(renewable))))(t)
+	f.passes(a, 2)
+	if a.current().step != Idle {
+		t.Error("the rotation waits for a key that a script has replaced")
+	}
+	var notes []string
+	for _, e := range testkit.Value(a.clientEntries())(t) {
+		notes = append(notes, e.Of+": "+e.Note)
+	}
+	testkit.Contains(t, strings.Join(notes, "\n"), "user app: renewable\nuser script: \nuser app: revoked\nuser script: issued by the old CA;")
+}
+
+func TestCertificateOfAnOlderSignerIsReplacedByAnyKey(t *testing.T) {
+	f := newFleet(t)
+	a := f.open()
+	older := issuedRecord{User: "app", Issued: f.now.Add(-time.Hour), NotAfter: f.now.Add(time.Hour), Issuer: a.current().clients.active().id()}
+	testkit.Must(t, a.mergeIssued(map[string]issuedRecord{serial().Text(16): older}))
+	f.signRenewable(a, "app")
+	if all := testkit.Value(a.Expiries())(t); len(all) != 1 || !all[0].Serial.IsRenewable() {
+		t.Errorf("the expiries are %+v", all)
+	}
+}
+
+func TestClockThatIsBrieflyAheadErasesNoRecord(t *testing.T) {
+	f := newFleet(t)
+	a := f.open()
+	cert := f.signRenewable(a, "app")
+	records := testkit.Value(a.unexpired())(t)
+	f.now = f.now.Add(2 * renewableLifetime)
+	testkit.Must(t, a.mergeIssued(records))
+	f.renew(a, cert)
+}
