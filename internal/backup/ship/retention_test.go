@@ -128,6 +128,24 @@ func TestRetentionKeepsFullDaysAndDailySnapshots(t *testing.T) {
 
 // Pruning may be interrupted at any point. Everything that remains must be restorable, including
 // everything that the retention policy keeps.
+func TestBackupDoesNotGrowInElevenYears(t *testing.T) {
+	testkit.Slow(t)
+	rule := Retention{All: 2, Daily: 30}
+	var all []backup.Generation
+	for month := range 11*365/30 + 1 { // Each month has a generation of its own.
+		first, end := 30*month, 30*(month+1)
+		all = append(all, hourlyGeneration(month+1, 24*first, 24*end, days(first, end, 0)...))
+		all = without(all, rule.expired(all, anyObject))
+		objects := 0
+		for _, g := range all {
+			objects += len(g.Snapshots) + len(g.Segments)
+		}
+		if snapshots, _ := restorable(all); len(snapshots) < 30 || objects > 33+3*24 {
+			t.Fatalf("after %d days, the backup has %d snapshots among %d objects", end, len(snapshots), objects)
+		}
+	}
+}
+
 func TestInterruptedPruningLeavesARestorableBackup(t *testing.T) {
 	testkit.Slow(t)
 	t.Parallel()

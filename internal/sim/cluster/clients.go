@@ -77,6 +77,9 @@ type endpoint struct {
 }
 
 func (c *clients) start() {
+	if c.years > 0 {
+		return
+	}
 	workloads := map[plan.Client]func(){
 		plan.Transactions: c.runTransactions,
 		plan.Watches:      c.runWatches,

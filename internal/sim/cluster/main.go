@@ -26,7 +26,7 @@ func Main(t *testing.T, programs Programs) {
 	testkit.Must(t, json.NewDecoder(os.Stdin).Decode(&p))
 	timeline, details, results := rawFile(3), rawFile(4), rawFile(5)
 	// A limit on real time would also end a run on a busy machine.
-	const cpuSeconds = 150 // A run normally takes a few.
+	cpuSeconds := uint64(150 + 30*p.Years) // A run normally takes a few.
 	testkit.Must(t, syscall.Setrlimit(syscall.RLIMIT_CPU, &syscall.Rlimit{Cur: cpuSeconds, Max: cpuSeconds}))
 	cryptotest.SetGlobalRandom(t, p.Seed)
 	synctest.Test(t, func(t *testing.T) {

@@ -41,6 +41,7 @@ type Inputs struct {
 type world struct {
 	Inputs
 	setup      *plan.Setup
+	years      int // see plan.Plan.Years
 	kernel     *kernel.Kernel
 	clientHost *kernel.Host
 	backupDisk *kernel.Disk
@@ -75,6 +76,7 @@ func Run(p plan.Plan, in Inputs) plan.Result {
 	w := &world{
 		Inputs:     in,
 		setup:      &p.Setup,
+		years:      p.Years,
 		mayDiverge: p.Has(plan.RollBack, plan.Restore),
 		messages:   map[*history]*messageLog{},
 		waiters:    map[plan.Event][]chan *host{},
@@ -108,6 +110,11 @@ func (w *world) run(steps []plan.Step) {
 	}
 	w.logf(nil, "the cluster is ready")
 	w.readyAt = w.now()
+	if w.years > 0 {
+		w.operator.letYearsPass(w.years)
+		w.end()
+		return
+	}
 	go w.clients.runTraffic()
 	if w.setup.Compare {
 		w.measure(steps)

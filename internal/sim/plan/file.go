@@ -19,6 +19,7 @@ type file struct {
 	Seed  int64 // TOML's integers are signed.
 	Goals []string
 	Shows string
+	Years int
 	Setup Setup
 	Steps []Step
 }
@@ -31,7 +32,7 @@ func (p *Plan) Format(comment string) []byte {
 	}
 	encoder := toml.NewEncoder(&text)
 	encoder.Indent = ""
-	if err := encoder.Encode(file{int64(p.Seed), p.Goals, p.Shows, p.Setup, p.Steps}); err != nil {
+	if err := encoder.Encode(file{int64(p.Seed), p.Goals, p.Shows, p.Years, p.Setup, p.Steps}); err != nil {
 		panic(err) // A plan has only plain fields.
 	}
 	zeroValue := regexp.MustCompile(`(?m)^\w+ = (0|false|""|"0s")\n`)
@@ -72,13 +73,17 @@ func loadFile(path string) (Plan, error) {
 	if unknown := metadata.Undecoded(); len(unknown) > 0 {
 		return Plan{}, fmt.Errorf("unknown key %q", unknown[0])
 	}
-	return Plan{File: path, Goals: f.Goals, Shows: f.Shows, Seed: uint64(f.Seed), Setup: f.Setup, Steps: f.Steps}, f.validate()
+	p := Plan{File: path, Goals: f.Goals, Shows: f.Shows, Seed: uint64(f.Seed), Years: f.Years, Setup: f.Setup, Steps: f.Steps}
+	return p, f.validate()
 }
 
 // validate rejects what the simulator would ignore, because the plan would then pass without testing it.
 func (f *file) validate() error {
 	if f.Setup.Voters < 1 {
 		return errors.New("the setup has no voters")
+	}
+	if f.Years > 0 && len(f.Steps)+len(f.Setup.Clients) > 0 {
+		return errors.New("a plan with years has no steps or clients")
 	}
 	if !slices.IsSortedFunc(f.Steps, func(a, b Step) int { return cmp.Compare(a.At, b.At) }) {
 		return errors.New("the steps are not ordered by At")

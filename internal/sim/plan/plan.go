@@ -22,6 +22,8 @@ type Plan struct {
 	Focus string `json:"-"`
 	Setup Setup
 	Steps []Step
+	// Years replaces the steps and the clients with that many years of ordinary use.
+	Years int `json:",omitzero"`
 }
 
 // Has reports whether a step of the plan has one of the actions.

@@ -81,6 +81,7 @@ const (
 	NotRepaired      Check = "cluster not repaired"
 	MechanismDidHarm Check = "mechanism did harm"
 	WrongAdvice      Check = "advice does not help"
+	AgedBadly        Check = "time alone does harm"
 	WorseThanEtcd    Check = "less available than etcd"
 )
 
