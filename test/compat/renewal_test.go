@@ -7,6 +7,7 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"go.etcd.io/etcd/client/pkg/v3/transport"
 
@@ -144,4 +145,28 @@ func TestRenewalFindsASignerAndLearnsTheEndpoints(t *testing.T) {
 
 	second.Stop()
 	testkit.Contains(t, first.MustKvctl("cluster", "revoke", "app"), "have not confirmed the revocation", "two")
+}
+
+func TestRenewalWorksBesideAnOlderMemberAndWithOnlyAParentCA(t *testing.T) {
+	testkit.Nightly(t)
+	t.Parallel()
+	current, older := oracle.NewHost(t, "current"), oracle.NewHost(t, "older")
+	older.Server = oracle.KvdRelease(t, "1.12.0")
+	token := regexp.MustCompile(`kvd1-\S+`).FindString(current.CreateCluster())
+	parent := testkit.NewCA(t)
+	current.KvdCluster("create", "--ca-cert="+parent.CertFile, "--ca-key="+parent.KeyFile)
+	older.JoinCluster(token)
+
+	app := issueInto(t, current, "app", "--renewable", "--ttl=45s")
+	testkit.Must(t, os.WriteFile(filepath.Join(app.path, "ca.crt"), []byte(testkit.Read(t, parent.CertFile)), 0o644))
+	app.setEndpoints(clientURLOf(older))
+	app.wantFailure("does not renew certificates")
+	for first := app.read("app.crt"); app.read("app.crt") == first; time.Sleep(2 * time.Second) { // Requests are rate-limited.
+		app.setEndpoints(clientURLOf(older) + "," + clientURLOf(current))
+		if output, _ := app.renew(); strings.Contains(output, "expired at") {
+			t.Fatal(output)
+		}
+	}
+	app.setEndpoints(clientURLOf(older))
+	testkit.Value(oracle.Kvctl(t).Run(t, "--context="+app.path, "--command-timeout=20s", "put", "key", "value"))(t)
 }

@@ -23,6 +23,7 @@ type Host struct {
 	PeerPort, ClientPort string
 	ConfigFile           string
 	Wrapper              []string // as in Options; for "kvd cluster", too
+	Server               Binary   // what Launch starts; default: Kvd
 
 	t   testing.TB
 	dir string
@@ -39,7 +40,7 @@ func NewHost(t testing.TB, name string, lines ...string) *Host {
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
 	h := &Host{
 		Name: name, IP: "127.0.0.1", PeerPort: testkit.FreePort(t), ClientPort: testkit.FreePort(t),
-		ConfigFile: filepath.Join(dir, "kvd.toml"), t: t, dir: dir,
+		ConfigFile: filepath.Join(dir, "kvd.toml"), Server: Kvd(t), t: t, dir: dir,
 	}
 	lines = append([]string{
 		fmt.Sprintf("data-dir = %q", h.DataFile("")), fmt.Sprintf("local-socket = %q", h.Socket()),
@@ -97,7 +98,7 @@ func (h *Host) MustKvctl(args ...string) string {
 // Launch starts the member, and does not wait for it.
 func (h *Host) Launch() {
 	h.t.Helper()
-	h.Member = Launch(h.t, Kvd(h.t), Options{
+	h.Member = Launch(h.t, h.Server, Options{
 		Name: h.Name, Proxy: ByFile, Args: []string{"--config-file=" + h.ConfigFile}, Wrapper: h.Wrapper,
 		// Requests go through the local socket. Port 0 makes a client fail that ignores Connect.
 		ClientURL: "http://localhost:0",
