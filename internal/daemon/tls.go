@@ -65,8 +65,8 @@ func (t *tlsSides) watchExpiry(ctx context.Context) error {
 
 // reload loads the TLS files named in a new configuration.
 func (t *tlsSides) reload(ctx context.Context, c *config.Config) {
+	t.peers.reload(ctx, c.PeerTLS) // first, because the check of the client files looks at these
 	t.clients.reload(ctx, c.ClientTLS)
-	t.peers.reload(ctx, c.PeerTLS)
 	t.members.reload(ctx, c.ClientTLS)
 }
 
@@ -178,6 +178,8 @@ type tlsLoader struct {
 	presented func(listen.Files) listen.Files
 	// peerURLs, if not nil, returns the current peer URLs of this member and of the others.
 	peerURLs func() (own, others []string)
+	// peerCredentials implements listen.Policy.Peers. It is nil for a proxy.
+	peerCredentials func() *listen.Credentials
 }
 
 // peerURLs implements tlsLoader.peerURLs. It returns nothing until the member is open.
@@ -218,6 +220,7 @@ func (l tlsLoader) sources(ctx context.Context) []string {
 
 // member loads a member's client and peer credentials.
 func (l tlsLoader) member() (t tlsSides, err error) {
+	l.peerCredentials = func() *listen.Credentials { return t.peers.Credentials }
 	t.clients, err = l.clients(nil)
 	if err != nil {
 		return t, err
@@ -273,6 +276,7 @@ func (l tlsLoader) clients(check func(file string, cert *x509.Certificate) error
 	policy.ReconnectAt = reconnectAt
 	// With any other CA, "kvctl status" without --cacert would report itself.
 	policy.ReportDistrust = l.managedDir != ""
+	policy.Peers = l.peerCredentials
 	files, err := newTLSFiles("client", names, policy, l.logger)
 	if err != nil {
 		return nil, err

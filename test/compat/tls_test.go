@@ -9,6 +9,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"os"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -346,5 +347,27 @@ func writeThroughAll(t *testing.T, c *oracle.Cluster) {
 				t.Errorf("%s through member %d: %v", key, j, err)
 			}
 		}
+	}
+}
+
+func TestClientPortKeepsOnlyTheCAsThatThePeerPortKeeps(t *testing.T) {
+	t.Parallel()
+	own, other := testkit.NewCA(t), testkit.NewCA(t, testkit.CommonName("other"))
+	shared, separate := filepath.Join(t.TempDir(), "ca.crt"), filepath.Join(t.TempDir(), "clients.crt")
+	trust := func(bundle string) {
+		testkit.Must(t, os.WriteFile(shared, []byte(bundle), 0o600))
+		testkit.Must(t, os.WriteFile(separate, []byte(bundle), 0o600))
+	}
+	trust(testkit.Read(t, own.CertFile) + testkit.Read(t, other.CertFile))
+	c := oracle.StartCluster(t, []oracle.Binary{oracle.Kvd(t)}, oracle.ClusterOptions{Size: 2, Member: func(i int, o *oracle.Options) {
+		cert := own.Issue(o.Name)
+		o.PeerURL = strings.Replace(o.PeerURL, "http:", "https:", 1)
+		o.Args = append(o.Args, "--peer-trusted-ca-file="+shared, "--peer-cert-file="+cert.CertFile, "--peer-key-file="+cert.KeyFile,
+			"--trusted-ca-file="+[]string{shared, separate}[i], "--cert-file="+cert.CertFile, "--key-file="+cert.KeyFile,
+			"--listen-metrics-urls=https://"+testkit.FreeAddress(t)) // This port uses the client files.
+	}})
+	trust(testkit.Read(t, other.CertFile))
+	for i, want := range []string{"restore that file", "files of client TLS are in service"} {
+		testkit.Eventually(t, "the member logs "+want, func() bool { return strings.Contains(c.Members[i].Log(), want) })
 	}
 }

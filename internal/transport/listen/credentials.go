@@ -1,6 +1,7 @@
 package listen
 
 import (
+	"cmp"
 	"container/list"
 	"context"
 	"crypto/tls"
@@ -70,6 +71,8 @@ type Policy struct {
 	Hosts func() []string
 	// Sources returns the addresses from which this side connects. It is nil if peers do not check them.
 	Sources func(context.Context) []string
+	// Peers, if not nil, returns the credentials of the peer port, which may use the same CA file. See checkSharedCAs.
+	Peers func() *Credentials
 }
 
 // Credentials holds the certificates, keys, trusted CAs and revocation lists of one side of a
@@ -150,7 +153,7 @@ func (c *Credentials) readReplacement(files Files) (*credentialSet, error) {
 	case fresh.server[Both] == nil:
 		return nil, ErrNoCertificate // a reload must not turn TLS off
 	}
-	return fresh, c.checkRenewal(previous, fresh, files)
+	return fresh, cmp.Or(c.checkRenewal(previous, fresh, files), c.checkSharedCAs(previous, fresh, files))
 }
 
 // Files returns the configured files, which Follow watches.

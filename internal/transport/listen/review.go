@@ -170,8 +170,9 @@ func (c *Credentials) disconnect(conn *conn, why error) {
 		"remote-addr", conn.RemoteAddr().String(), "common-name", name, "error", why)
 }
 
-// ErrUnacceptable means that a valid certificate does not replace the one in use. A start would load it.
-var ErrUnacceptable = errors.New("the other members would reject it")
+// ErrUnacceptable means that valid files do not replace those in use, because the member's own certificate would
+// be rejected. A start would load them.
+var ErrUnacceptable = errors.New("it would be rejected")
 
 const (
 	// issuerSkew is how far the clock of a CA may be ahead.
@@ -182,11 +183,11 @@ const (
 // certCheck is one of the checks that a peer with the credentials s applies to a chain.
 type certCheck func(s *credentialSet, chain []*x509.Certificate) error
 
-// checkRenewal returns an error if the peers would reject a changed certificate.
+// checkRenewal returns an error if the peers would reject the certificate, or if the new CAs or CRL do.
 //
 // The peers' settings are unknown, so this side's own stand in for them. A check counts only if the previous
 // certificate passed it, because the peers may otherwise not apply it. Once that certificate has expired,
-// any other is at least as good. A change of only the CAs or the CRL is never rejected.
+// any other is at least as good.
 func (c *Credentials) checkRenewal(previous, fresh *credentialSet, files Files) error {
 	if c.policy.Hosts == nil || !c.policy.Mutual || c.policy.SkipVerify || len(c.policy.Hosts()) == 0 {
 		return nil
@@ -196,12 +197,14 @@ func (c *Credentials) checkRenewal(previous, fresh *credentialSet, files Files) 
 		return nil
 	}
 	compare := func(file string, before, after []*x509.Certificate, checks ...certCheck) error {
+		by := "the other members"
 		if slices.EqualFunc(before, after, (*x509.Certificate).Equal) {
-			return nil
+			by = "the new trusted CAs or CRL"
+			checks = checks[:1] // The others depend only on the certificate.
 		}
 		for _, check := range checks {
 			if err := check(fresh, after); err != nil && check(previous, before) == nil {
-				return fmt.Errorf("certificate %s: %w: %w", file, ErrUnacceptable, err)
+				return fmt.Errorf("certificate %s: %w by %s: %w", file, ErrUnacceptable, by, err)
 			}
 		}
 		return nil
@@ -214,6 +217,22 @@ func (c *Credentials) checkRenewal(previous, fresh *credentialSet, files Files) 
 	}
 	return compare(cmp.Or(files.ClientCert, files.Cert), previous.presented, fresh.presented,
 		checkChain("clientAuth", x509.ExtKeyUsageClientAuth), c.checkAllowed, c.checkSource)
+}
+
+// checkSharedCAs returns an error if the CA file no longer verifies this side's certificate, and the peer port rejects
+// the same file. The first condition alone proves no mistake, because clients may have a CA of their own.
+func (c *Credentials) checkSharedCAs(previous, fresh *credentialSet, files Files) error {
+	verify := func(s *credentialSet) error {
+		return checkChain("any usage", x509.ExtKeyUsageAny)(s, chainOf(&s.server[Both].Certificates[0]))
+	}
+	if c.policy.Peers == nil || files.TrustedCA == "" || verify(previous) != nil || verify(fresh) == nil {
+		return nil
+	}
+	peers := c.policy.Peers()
+	if theirs := peers.Files(); theirs.TrustedCA == files.TrustedCA && errors.Is(peers.Check(theirs), ErrUnacceptable) {
+		return fmt.Errorf("certificate %s: %w by the CAs in %s; restore that file", files.Cert, ErrUnacceptable, files.TrustedCA)
+	}
+	return nil
 }
 
 func checkChain(name string, usage x509.ExtKeyUsage) certCheck {

@@ -246,7 +246,7 @@ func TestRenewalIsRejectedOnlyIfPeersWouldRejectIt(t *testing.T) {
 		"a fast clock":         {from: usual, to: files(a, a.Issue("early", testkit.Valid(issuerSkew/2, time.Hour)))},
 		"two certificates":     {from: usual, to: files(a, server, client)},
 		"a client without SAN": {from: usual, to: files(a, server, a.Issue("bare", testkit.Hosts()))},
-		"only the CA":          {from: usual, to: files(other, good)},
+		"only the CA":          {from: usual, to: files(other, good), want: "the new trusted CAs"},
 		"the CA as well":       {from: usual, to: files(other, foreign)},
 		"no client auth":       {from: files(nil, good), to: files(nil, server, moved)},
 		"the old one expired":  {from: files(a, expired), to: files(a, moved)},
