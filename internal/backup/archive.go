@@ -39,7 +39,7 @@ type ObjectReader struct {
 func (a *Archive) OpenObject(ctx context.Context, obj Object) (*ObjectReader, error) {
 	from, err := a.Open(ctx, obj.Name())
 	if err != nil {
-		return nil, fmt.Errorf("read %s: %w", obj, err)
+		return nil, readError(obj, err)
 	}
 	r := &ObjectReader{
 		object: obj, from: from, in: bufio.NewReaderSize(&sizedReader{from: from, left: obj.Size}, 64<<10),
@@ -138,8 +138,21 @@ func (r *ObjectReader) failed(err error) error {
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
 		return r.damaged("it is truncated")
 	}
-	return fmt.Errorf("read %s: %w", r.object, err)
+	return readError(r.object, err)
 }
+
+// readError describes the target's failure to serve an object.
+func readError(obj Object, err error) error {
+	if errors.Is(err, target.ErrUnreadable) {
+		return unreadableError{&DamagedError{obj, err.Error()}}
+	}
+	return fmt.Errorf("read %s: %w", obj, err)
+}
+
+// unreadableError is damage that the target reports. The object's content is unknown, so it is never taken for a stray.
+type unreadableError struct{ *DamagedError }
+
+func (e unreadableError) Unwrap() []error { return []error{e.DamagedError, target.ErrUnreadable} }
 
 // Read reads the compressed content, and verifies the digest at the end.
 func (r *ObjectReader) Read(b []byte) (int, error) {

@@ -18,7 +18,7 @@ import (
 var ErrNoBackup = errors.New("there is no backup that can be restored")
 
 // IdentityName is the name of the object that records which cluster owns a target.
-const IdentityName = "kvd-backup.json"
+const IdentityName = target.IdentityName
 
 // Identity is the content of the IdentityName object.
 type Identity struct {

@@ -49,7 +49,7 @@ func (h *History) DropStrays(ctx context.Context, g *Generation) error {
 	for _, obj := range g.NewestFirst() {
 		_, err := h.Archive.ReadHeader(ctx, obj)
 		damage := DamageOf(err)
-		if damage == nil {
+		if damage == nil || errors.Is(err, target.ErrUnreadable) {
 			if err != nil && !unreadable(err) { // an unreadable object is reported when a restore needs it
 				return err
 			}

@@ -168,3 +168,25 @@ func TestRecoverNamesANewerBackupWithTheCommandThatRestoresIt(t *testing.T) {
 	testkit.Contains(t, one.KvdCluster("recover", "--from", target, keyFlag), "has already restored",
 		fmt.Sprintf(`"kvd cluster recover --from '%s' --backup-key-file %s"`, newer, keyFile))
 }
+
+func TestUnreadableSnapshotStopsNeitherTheUploadsNorLaterRestores(t *testing.T) {
+	t.Parallel()
+	const target = "s3://backups/kvd"
+	b := startS3(t)
+	c := newCluster(t, oracle.ClusterOptions{Size: 1, Args: []string{"--backup=" + target}, Member: func(_ int, o *oracle.Options) {
+		o.Env = b.variables
+	}})
+	m := c.Members[0]
+	waitBackup(t, b.variables, target, putNoise(t, m, 1, 10))
+	m.Stop()
+	damaged := filepath.Base(testkit.Value(filepath.Glob(b.directory + "/kvd/*/snapshot-*"))(t)[0])
+	b.inject(func(w http.ResponseWriter, r *http.Request, server http.Handler) bool {
+		return strings.HasSuffix(r.URL.Path, damaged) && respondWithError(http.StatusServiceUnavailable, "SlowDownRead")(w, r, server)
+	})
+	m.Restart()
+	revision := putNoise(t, m, 1, 10)
+	testkit.Eventually(t, "another snapshot is uploaded", func() bool {
+		return len(testkit.Value(filepath.Glob(b.directory+"/kvd/*/snapshot-*"))(t)) > 1
+	})
+	waitBackup(t, b.variables, target, revision)
+}

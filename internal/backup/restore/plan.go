@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"kvd/internal/backup"
@@ -118,6 +119,11 @@ func planIn(ctx context.Context, h *backup.History, g *backup.Generation, goal b
 	}
 	p.Snapshot, _ = p.snapshotOf(g)
 	p.Segments, err = g.Chain(p.Snapshot, p.Index, p.Revision)
+	exact := slices.IndexFunc(g.Snapshots, func(s backup.Object) bool { return s.Revision == p.Revision })
+	if hasType[*backup.GapError](err) && p.Revision != 0 && exact >= 0 { // The log before a daily snapshot expires.
+		p.Snapshot = g.Snapshots[exact]
+		return p, nil
+	}
 	return p, err
 }
 

@@ -131,3 +131,16 @@ func TestPlanRejectsATimeBetweenDistantTimestamps(t *testing.T) {
 		}
 	}
 }
+
+func TestPlanFindsADailySnapshotByItsRevision(t *testing.T) {
+	p := backuptest.NewBuilder(t)
+	for day := 1; day <= 3; day++ {
+		p.AddSnapshot("000001-00000000", uint64(10*day), int64(5*day), backuptest.Minute(day))
+	}
+	if got, err := p.Plan(backup.PointInTime{Revision: 10}); err != nil || got.Snapshot.Last != 20 {
+		t.Errorf("got %+v, %v; want the snapshot of entry 20", got, err)
+	}
+	if got, err := p.Plan(backup.PointInTime{Revision: 9}); err == nil {
+		t.Errorf("an expired revision has the plan %+v", got)
+	}
+}

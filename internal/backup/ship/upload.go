@@ -78,23 +78,10 @@ func (u *uploader) resetBackoff() {
 	u.pause = 0
 }
 
-// abandonIfHung runs a request, but stops waiting for it if it ignores the cancellation of ctx, as a hung
-// file system does. The caller can then release the database. The request's goroutine ends when the file
-// system returns.
+// abandonIfHung runs a request, and lets the caller release the database even if the target's file system hangs.
 func abandonIfHung(ctx context.Context, request func() error) error {
-	done := make(chan error, 1)
-	go func() { done <- request() }()
-	select {
-	case err := <-done:
-		return err
-	case <-ctx.Done():
-	}
-	select {
-	case err := <-done:
-		return err
-	case <-time.After(abandonAfter):
-		return fmt.Errorf("%w: %w", target.ErrUnavailable, ctx.Err())
-	}
+	err, hung := target.AbandonIfHung(ctx, abandonAfter, request)
+	return cmp.Or(hung, err)
 }
 
 // describeSnapshot returns the object and the header for a database image.

@@ -100,15 +100,40 @@ func (d directory) entries(folder string) iter.Seq2[fs.DirEntry, error] {
 }
 
 // Open implements Target.
-func (d directory) Open(_ context.Context, name string) (io.ReadCloser, error) {
+func (d directory) Open(ctx context.Context, name string) (io.ReadCloser, error) {
+	defer ReportIfHung(ctx, d.root)()
 	f, err := os.Open(d.path(name))
 	if errors.Is(err, os.ErrNotExist) {
 		return nil, fmt.Errorf("%s: %w", d.path(name), ErrNotFound)
 	}
 	if err != nil {
-		return nil, err
+		return nil, d.explainRead(err)
 	}
-	return f, nil
+	return fileReader{f, ctx, d}, nil
+}
+
+// fileReader reads an object of a directory.
+type fileReader struct {
+	io.ReadCloser
+	ctx context.Context
+	dir directory
+}
+
+func (r fileReader) Read(b []byte) (int, error) {
+	defer ReportIfHung(r.ctx, r.dir.root)()
+	n, err := r.ReadCloser.Read(b)
+	return n, r.dir.explainRead(err)
+}
+
+// explainRead recognizes the failure of a single file, such as a bad sector or a checksum error of the file system.
+func (d directory) explainRead(err error) error {
+	if !errors.Is(err, unix.EIO) {
+		return err
+	}
+	if _, failed := os.ReadFile(d.path(IdentityName)); failed != nil {
+		return err
+	}
+	return fmt.Errorf("%w (%w)", ErrUnreadable, err)
 }
 
 // Create implements Target. It syncs the content before it links the final name, and syncs the
@@ -188,7 +213,8 @@ func (d directory) explain(err error) error {
 		return fmt.Errorf("%w; create the directory, or mount its file system", err)
 	case errors.Is(err, unix.EROFS):
 		return fmt.Errorf("%w; a service can write only where its unit allows: "+
-			"run \"systemctl edit kvd\" and add under [Service]: ReadWritePaths=%s", err, d.root)
+			"run \"systemctl edit kvd\" and add under [Service]: ReadWritePaths=%s "+
+			"(for a network file system, name the parent of its mount point instead)", err, d.root)
 	}
 	return err
 }

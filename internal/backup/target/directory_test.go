@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"golang.org/x/sys/unix"
+
+	"kvd/internal/testkit"
 )
 
 // TestDirectoryWorksAroundFileSystemLimitations simulates the known limitations of several file systems in turn.
@@ -41,5 +43,19 @@ func TestFailedCreateLeavesNoFile(t *testing.T) {
 	}
 	if left, err := os.ReadDir(d.root); err != nil || len(left) > 0 {
 		t.Errorf("%v, %v", left, err)
+	}
+}
+
+func TestAnIOErrorIsTheObjectsOnlyIfTheDirectoryWorks(t *testing.T) {
+	d := newDirectory(t.TempDir())
+	testkit.Must(t, os.Symlink("/proc/self/mem", d.path("a"))) // Reading its first byte fails with EIO.
+	for _, works := range []bool{false, true} {
+		object := testkit.Value(d.Open(t.Context(), "a"))(t)
+		_, err := object.Read(make([]byte, 1))
+		object.Close()
+		if !errors.Is(err, unix.EIO) || errors.Is(err, ErrUnreadable) != works {
+			t.Errorf("the directory works: %t; got the error %v", works, err)
+		}
+		testkit.Must(t, os.WriteFile(d.path(IdentityName), nil, 0o600))
 	}
 }

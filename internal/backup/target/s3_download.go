@@ -28,6 +28,7 @@ type retrier struct {
 	since     time.Time // when the first failed attempt began
 	throttled bool
 	denied    bool
+	reported  bool
 }
 
 // backOff waits before the next attempt, or returns failure if there is to be none. began is the start of
@@ -54,6 +55,10 @@ func (r *retrier) backOff(ctx context.Context, began time.Time, failure error) e
 	if exhausted {
 		return failure
 	}
+	if !r.reported && time.Since(r.since) >= notableDelay {
+		r.reported = true
+		reportDelay(ctx, failure)
+	}
 	return clock.Sleep(ctx, time.Duration(min(r.failures-1, 5))*time.Second)
 }
 
@@ -77,7 +82,8 @@ type download struct {
 	offset, end int64         // offset <= end; end is math.MaxInt64 until the size is known
 	sized       bool          // the server has sent the object's size
 	retries     retrier
-	err         error // returned by all further reads
+	rejection   minio.ErrorResponse // of the last request; zero unless the server has rejected it
+	err         error               // returned by all further reads
 }
 
 // Read implements io.Reader.
@@ -137,15 +143,40 @@ func (d *download) connect() error {
 		if err == nil {
 			return nil
 		}
-		if err := d.retries.backOff(d.ctx, began, err); err != nil {
-			return err
+		final := d.retries.backOff(d.ctx, began, err)
+		// MinIO's response for a damaged object looks like throttling, which would be retried for minutes.
+		isLasting := final != nil || d.retries.failures >= maxFailures && d.rejection.Code == "SlowDownRead"
+		if isLasting && d.mayConcernObject() && d.bucket.servesIdentity(d.ctx) {
+			// The whole target may just have recovered.
+			err = d.request()
+			if d.mayConcernObject() {
+				return fmt.Errorf("%w (%s: %s)", ErrUnreadable, d.rejection.Code, d.rejection.Message)
+			}
+			if err == nil {
+				return nil
+			}
+		}
+		if final != nil {
+			return final
 		}
 	}
+}
+
+// mayConcernObject reports whether the last request was rejected in a way that a fault of this one object can cause.
+func (d *download) mayConcernObject() bool {
+	return d.rejection.Code == "SlowDownRead" || d.rejection.Code == "InternalError"
+}
+
+func (b *bucket) servesIdentity(ctx context.Context) bool {
+	d := &download{ctx: ctx, bucket: b, name: IdentityName, end: math.MaxInt64}
+	defer d.disconnect()
+	return d.request() == nil
 }
 
 // request makes one GET request. It sends no HEAD first, because the error response to a HEAD has
 // no body that gives the cause.
 func (d *download) request() error {
+	d.rejection = minio.ErrorResponse{}
 	if err := d.bucket.keys.refresh(d.ctx); err != nil {
 		return err
 	}
@@ -162,6 +193,7 @@ func (d *download) request() error {
 		return nil
 	}
 	if err != nil {
+		d.rejection = errorResponse(err)
 		return d.bucket.explainObject(d.ctx, d.name, err)
 	}
 	d.body = body

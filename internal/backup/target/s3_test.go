@@ -3,6 +3,7 @@ package target
 import (
 	"crypto/fips140"
 	"encoding/pem"
+	"errors"
 	"fmt"
 	"io"
 	"log"
@@ -102,4 +103,35 @@ func TestBucketWorksInFIPSOnlyMode(t *testing.T) {
 			}
 		})
 	})
+}
+
+func TestOnlyALastingFailureOfOneObjectMakesItUnreadable(t *testing.T) {
+	one := func(r *http.Request) bool { return strings.HasSuffix(r.URL.Path, "/object") }
+	for name, c := range map[string]struct {
+		fault rule
+		want  error
+	}{
+		"damaged on MinIO":      {rejecting(503, "SlowDownRead", one), ErrUnreadable},
+		"damaged elsewhere":     {rejecting(500, "InternalError", one), ErrUnreadable},
+		"denied":                {rejecting(403, "AccessDenied", one), ErrDenied},
+		"throttled":             {rejecting(503, "SlowDown", one), ErrUnavailable},
+		"MinIO is down":         {rejecting(503, "SlowDownRead", always), ErrUnavailable},
+		"MinIO is briefly down": {times(48, http.MethodGet, rejecting(503, "SlowDownRead", always)), nil},
+	} {
+		withStore(t, func(t *testing.T, s *store) {
+			b := s.bucket()
+			for _, name := range []string{IdentityName, "object"} {
+				testkit.Must(t, b.Create(t.Context(), name, strings.NewReader("x"), 1))
+			}
+			s.follow(c.fault)
+			reports := 0
+			r, err := b.Open(WithDelayReport(t.Context(), func(error) { reports++ }), "object")
+			if err == nil {
+				r.Close()
+			}
+			if waits := c.want == nil || errors.Is(c.want, ErrUnavailable); !errors.Is(err, c.want) || waits && reports != 1 {
+				t.Errorf("%s: got %v after %d reports, want %v", name, err, reports, c.want)
+			}
+		})
+	}
 }

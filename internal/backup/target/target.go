@@ -29,6 +29,12 @@ var ErrUnavailable = errors.New("the target does not respond")
 // ErrArchived indicates that an object exists, but in a storage class from which it cannot be read.
 var ErrArchived = errors.New("it is archived")
 
+// ErrUnreadable indicates that one object cannot be read, although the object IdentityName can.
+var ErrUnreadable = errors.New("the target serves other objects, but not this one")
+
+// IdentityName is the name of the object that records which cluster owns a target. Every backup has it.
+const IdentityName = "kvd-backup.json"
+
 // ErrDenied indicates that the credentials are invalid or lack a permission.
 var ErrDenied = errors.New("access denied")
 
@@ -66,6 +72,47 @@ type Target interface {
 	// given time. Other applications may write to the same bucket, so the ours callback must report
 	// whether an object name belongs to the caller.
 	RemoveIncomplete(ctx context.Context, before time.Time, ours func(name string) bool) error
+}
+
+// AbandonIfHung runs a request, but stops waiting for it if it ignores the cancellation of ctx for the grace period, as
+// a hung file system does. The request's goroutine then ends when the file system returns.
+func AbandonIfHung[T any](ctx context.Context, grace time.Duration, request func() T) (result T, err error) {
+	done := make(chan T, 1)
+	go func() { done <- request() }()
+	select {
+	case result = <-done:
+		return result, nil
+	case <-ctx.Done():
+	}
+	select {
+	case result = <-done:
+		return result, nil
+	case <-time.After(grace):
+		return result, fmt.Errorf("%w: %w", ErrUnavailable, ctx.Err())
+	}
+}
+
+type delayReportKey struct{}
+
+// WithDelayReport returns a context whose reads call report, from any goroutine, when they have to wait for the target.
+func WithDelayReport(ctx context.Context, report func(cause error)) context.Context {
+	return context.WithValue(ctx, delayReportKey{}, report)
+}
+
+func reportDelay(ctx context.Context, cause error) {
+	if report, ok := ctx.Value(delayReportKey{}).(func(error)); ok {
+		report(cause)
+	}
+}
+
+// notableDelay is how long a read waits before it reports a delay.
+const notableDelay = 5 * time.Second
+
+// ReportIfHung reports a delay unless an access to a file ends soon. The caller must then call the returned function.
+func ReportIfHung(ctx context.Context, path string) (ended func() bool) {
+	return time.AfterFunc(notableDelay, func() {
+		reportDelay(ctx, fmt.Errorf("the file system of %s does not respond; check its mount", path))
+	}).Stop
 }
 
 // collect returns the objects that Walk visits, sorted by name.
