@@ -453,3 +453,23 @@ func TestSinceFollowsHealthChecks(t *testing.T) {
 		})
 	}
 }
+
+func TestRenewalsLeaveAnUnhealthyMember(t *testing.T) {
+	t.Parallel()
+	h := newHistory()
+	silent, well := startFake(t, h), startFake(t, h)
+	silent.held = make(chan struct{})
+	defer close(silent.held)
+	p, conn := startProxy(t, Options{CheckInterval: 100 * time.Millisecond}, silent)
+	s := testkit.Value(pb.NewLeaseClient(conn).LeaseKeepAlive(t.Context()))(t)
+	testkit.Must(t, s.Send(&pb.LeaseKeepAliveRequest{ID: 5}))
+	renewsAt := func(m *fakeMember) func() bool {
+		return func() bool { return counted(m, func() int { return m.renewals }) > 0 }
+	}
+	testkit.Eventually(t, "the renewal waits at the first member", renewsAt(silent))
+	p.endpoints.replace([]string{silent.address, well.address})
+	silent.server.Health.SetServingStatus("", healthpb.HealthCheckResponse_NOT_SERVING)
+	// After 45 s, the connection would end even without the health check.
+	testkit.Within(t, 20*time.Second, "the renewal reaches the other member", renewsAt(well))
+	testkit.Value(s.Recv())(t)
+}

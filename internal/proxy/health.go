@@ -21,7 +21,7 @@ const (
 	checkTimeout  = 2 * time.Second // timeout of one health check
 )
 
-// errUnhealthy moves a watch away from a member that is not receiving updates.
+// errUnhealthy moves a watch or the lease renewals away from a member that has failed its health check.
 var errUnhealthy = status.Error(codes.Unavailable, "the member is unhealthy and a healthy member is available")
 
 var (
@@ -85,12 +85,12 @@ func (es *endpoints) checkHealth(ctx context.Context, e *endpoint, lost <-chan s
 	}
 }
 
-// preferOther reports whether e is unhealthy while another endpoint is healthy. It returns false
-// until e has been unhealthy long enough for every endpoint to be checked.
-func (es *endpoints) preferOther(e *endpoint) bool {
+// preferOther reports whether e has been unhealthy for a number of check intervals, while another endpoint is healthy.
+// After two intervals, every endpoint has been checked again.
+func (es *endpoints) preferOther(e *endpoint, intervals int) bool {
 	es.mu.Lock()
 	defer es.mu.Unlock()
-	if e.unhealthySince.IsZero() || time.Since(e.unhealthySince) < 2*es.checkInterval {
+	if e.unhealthySince.IsZero() || time.Since(e.unhealthySince) < time.Duration(intervals)*es.checkInterval {
 		return false
 	}
 	return slices.ContainsFunc(es.all, func(other *endpoint) bool {

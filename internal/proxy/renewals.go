@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/base/clock"
 	"kvd/internal/transport/rpc"
 )
 
@@ -206,15 +207,24 @@ func (s *renewalStream) run(ctx context.Context) {
 
 // exchange sends renewals to one member and receives its responses until the stream fails.
 func (s *renewalStream) exchange(ctx context.Context) error {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
 	out, e, err := s.endpoints.openStream(ctx, rpc.LeaseKeepAlive)
 	if err != nil {
 		return err
 	}
 	received := make(chan error, 1)
-	go func() { received <- s.receive(out) }()
-	defer func() { cancel(); <-received }() //nolint:errcheck // the error has already been returned
+	var running sync.WaitGroup
+	defer running.Wait()
+	defer cancel(nil)
+	running.Go(func() { received <- s.receive(out) })
+	running.Go(func() { // Renewals are safe to repeat, and a short lease would not outlast a second check.
+		for range clock.Polls(ctx, s.endpoints.checkInterval/4) {
+			if s.endpoints.preferOther(e, 0) {
+				cancel(errUnhealthy)
+			}
+		}
+	})
 	for {
 		for _, lease := range s.dequeue() {
 			if err := out.SendMsg(&pb.LeaseKeepAliveRequest{ID: lease}); err != nil {
@@ -224,7 +234,9 @@ func (s *renewalStream) exchange(ctx context.Context) error {
 		select {
 		case <-s.wake:
 		case err := <-received:
-			received <- err // for the deferred wait
+			if errors.Is(context.Cause(ctx), errUnhealthy) {
+				return errUnhealthy
+			}
 			if err = canceledByMember(ctx, err); servesNoClients(err) {
 				err = status.Error(codes.Unavailable, status.Convert(err).Message()) // retry on another member
 			}
@@ -290,7 +302,9 @@ func (s *renewalStream) retry(err error) {
 	defer s.mu.Unlock()
 	s.queue = nil
 	for lease, r := range s.leases {
-		r.tries++
+		if !errors.Is(err, errUnhealthy) { // During an election, the members become unhealthy one after another.
+			r.tries++
+		}
 		if status.Code(err) == codes.Unavailable && r.tries < renewalTries {
 			s.queueLocked(lease)
 			continue

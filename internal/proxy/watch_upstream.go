@@ -165,7 +165,7 @@ func (u *upstreamWatch) follow(ctx context.Context) (responded bool, err error) 
 			}
 		case <-u.wake:
 		case <-ticker.C:
-			if u.set.endpoints.preferOther(e) {
+			if u.set.endpoints.preferOther(e, 2) {
 				return responded, errUnhealthy
 			}
 			u.expireProgress()
