@@ -198,6 +198,8 @@ func (r rule) judgedByCluster(request any) bool {
 		return true
 	case *pb.RangeRequest:
 		return !request.Serializable
+	case *pb.MemberListRequest:
+		return request.Linearizable
 	case *pb.TxnRequest:
 		only, barrier := isReadOnlyTxn(request)
 		return !only || barrier
@@ -374,7 +376,8 @@ func (o *openCalls) whilePermitted(
 // review authorizes the caller of an open stream again. Each stream checks key permissions
 // separately.
 func (r rule) review(v *state.View, who auth.Caller) error {
-	if !v.Users.Exists(who.Name) || r.access == admin && v.Users.Admin(who) != nil {
+	wasDeleted := !v.Users.Exists(who.Name) || v.Users.CreatedAfter(who.Revision, who.Name)
+	if wasDeleted || r.access == admin && v.Users.Admin(who) != nil {
 		return auth.ErrDenied
 	}
 	return nil

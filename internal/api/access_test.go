@@ -457,6 +457,11 @@ func TestALaggingMemberServesAnonymousCallersOnlyIfAuthenticationWasDisabled(t *
 		testkit.Must(u.t, call(t.Context()))
 	}
 	linearizableReads(t, check)
+	u, m := serveStaleFollower(t)
+	close(m.release)
+	check(u, m, func(ctx context.Context) error {
+		return callWith(ctx, u.conn, rpc.MemberList, &pb.MemberListRequest{Linearizable: true})
+	})
 	for _, name := range []string{rpc.Put, rpc.DeleteRange, rpc.Lock, rpc.UserList} {
 		t.Run(name, func(t *testing.T) {
 			u, m := serveStaleFollower(t)
@@ -618,5 +623,30 @@ func TestOnlyAnInternalRequestSkipsTheConfirmationOfItsCaller(t *testing.T) {
 		if err := confirmCaller(ctx); !errors.Is(err, errPermissionDenied) {
 			t.Errorf("%s: %v", what, err)
 		}
+	}
+}
+
+func TestCredentialsEndEvenIfTheirRevocationIsUndoneBeforeTheNextCheck(t *testing.T) {
+	_, m := serveStaleFollower(t)
+	apply := func(requests ...*state.Request) {
+		for _, r := range requests {
+			m.missed.Store(r)
+			m.catchUp()
+		}
+	}
+	ann := caller{name: "ann", known: true, verifiedBy: m.View().Users}
+	apply(&state.Request{AuthDisable: &pb.AuthDisableRequest{}}, &state.Request{AuthEnable: &pb.AuthEnableRequest{}})
+	if _, err := ann.verifiedIn(m.View().Users); !errors.Is(err, errInvalidToken) {
+		t.Errorf("a token from before authentication was disabled: %v", err)
+	}
+
+	guard := newWatchGuard(m.server.watches, &streamCall{ctx: t.Context()})
+	keys := mvcc.Span{Key: []byte("a")}
+	testkit.Must(t, guard.checkWatcher(m.View(), ann.established(), keys))
+	apply(&state.Request{AuthUserDelete: &pb.AuthUserDeleteRequest{Name: "ann"}},
+		&state.Request{AuthUserAdd: &pb.AuthUserAddRequest{Name: "ann", HashedPassword: "aGFzaA=="}},
+		&state.Request{AuthUserGrantRole: &pb.AuthUserGrantRoleRequest{User: "ann", Role: "root"}})
+	if err := guard.checkWatcher(m.View(), ann.established(), keys); err == nil || errors.Is(err, errSuspended) {
+		t.Errorf("the watcher of a user that was deleted and added again: %v", err)
 	}
 }

@@ -43,6 +43,9 @@ type caller struct {
 	// verifiedBy holds the users against which the caller's token was verified. It is nil if the caller
 	// sent no token, or if a revocation of the token no longer affects the request.
 	verifiedBy *auth.View
+	// establishedAt is the auth revision of verifiedBy, once established has cleared that field. A user
+	// of the same name that was created later is not the caller.
+	establishedAt uint64
 }
 
 // revokedIn reports whether the caller's token was revoked between its verification and the given
@@ -62,8 +65,13 @@ func (c caller) verifiedIn(users *auth.View) (auth.Caller, error) {
 }
 
 // established returns the identity for the rest of a long-running request. It depends only on the
-// user's permissions, and no longer on the token.
-func (c caller) established() caller { return caller{name: c.name, known: c.known} }
+// user and its permissions, and no longer on the token.
+func (c caller) established() caller {
+	if c.verifiedBy != nil {
+		c.establishedAt = c.verifiedBy.Revision()
+	}
+	return caller{name: c.name, known: c.known, establishedAt: c.establishedAt}
+}
 
 // asOf converts the caller to an auth.Caller. If the identity is not tied to an auth revision, the
 // result has the revision of the given view, unless the token is revoked in that view.
@@ -73,6 +81,8 @@ func (c caller) asOf(users *auth.View) auth.Caller {
 		return auth.Caller{}
 	case c.hasRevision:
 		return auth.Caller{Name: c.name, Revision: c.revision}
+	case c.establishedAt != 0 && users.CreatedAfter(c.establishedAt, c.name):
+		return auth.Caller{Name: c.name, Revision: c.establishedAt}
 	case c.revokedIn(users):
 		return auth.Caller{Name: c.name, Revision: c.verifiedBy.Revision()}
 	default:

@@ -63,13 +63,14 @@ const (
 
 // View is an immutable snapshot of the users and roles. It is safe for concurrent use.
 type View struct {
-	enabled  bool
-	revision uint64
-	users    *btree.Map[string, *user]
-	roles    *btree.Map[string, *role]
-	limits   map[string][]Limit // by user name; set only in views that Users.View returns
-	keys     []TokenKey         // copied on write
-	since    uint64             // revision at load time, or when authentication was last disabled
+	enabled    bool
+	revision   uint64
+	users      *btree.Map[string, *user]
+	roles      *btree.Map[string, *role]
+	limits     map[string][]Limit // by user name; set only in views that Users.View returns
+	keys       []TokenKey         // copied on write
+	since      uint64             // revision at load time, or when authentication was last disabled
+	disabledAt uint64             // revision that last disabled authentication; 0 if that was before loading
 }
 
 // Users holds the users and roles.
@@ -82,9 +83,10 @@ type Users struct {
 
 // user is a stored user. It is immutable; a change replaces it.
 type user struct {
-	record *authpb.User
-	admin  bool   // has the root role
-	since  uint64 // revision that set the password; 0 if that was before loading
+	record  *authpb.User
+	admin   bool   // has the root role
+	since   uint64 // revision that set the password; 0 if that was before loading
+	created uint64 // revision that added the user; 0 likewise
 }
 
 // role is a stored role with the key ranges that it grants. It is immutable; a change replaces it.
@@ -222,6 +224,7 @@ func (us *Users) Disable(rows *store.Batch) bool {
 	us.dropKeys(rows)
 	us.commit(rows)
 	us.current.since = us.current.revision
+	us.current.disabledAt = us.current.revision
 	return true
 }
 

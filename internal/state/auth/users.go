@@ -121,8 +121,12 @@ func (u *user) without(role string) (*authpb.User, bool) {
 func (us *Users) setUser(record *authpb.User, rows *store.Batch) {
 	u := newUser(record)
 	u.since = us.current.revision + 1
-	if before, ok := us.current.users.Get(string(record.Name)); ok && bytes.Equal(before.record.Password, record.Password) {
-		u.since = before.since
+	u.created = u.since
+	if before, ok := us.current.users.Get(string(record.Name)); ok {
+		u.created = before.created
+		if bytes.Equal(before.record.Password, record.Password) {
+			u.since = before.since
+		}
 	}
 	us.current.users.Set(string(record.Name), u)
 	rows.Put(store.AuthUsers, record.Name, encodeUser(record))
@@ -192,10 +196,16 @@ func (v *View) SameSince(revision uint64, name string) bool {
 	return ok && revision >= max(u.since, v.since)
 }
 
+// CreatedAfter reports whether a user is known to have been added after the given auth revision.
+func (v *View) CreatedAfter(revision uint64, name string) bool {
+	u, ok := v.users.Get(name)
+	return ok && u.created > revision
+}
+
 // SameAs is like SameSince for the revision of an earlier view. If the history since then is unknown,
 // as it is after a snapshot, it compares the password hashes, which are salted.
 func (v *View) SameAs(earlier *View, name string) bool {
-	if earlier.revision >= v.since {
+	if earlier.revision >= v.since || earlier.revision < v.disabledAt {
 		return v.SameSince(earlier.revision, name)
 	}
 	before, _ := earlier.Password(name)
