@@ -5,7 +5,6 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
-	"runtime/debug"
 
 	"google.golang.org/grpc"
 
@@ -35,26 +34,12 @@ func (p *process) serveClients(name string, web *httpapi.Server, server rpcServe
 	}
 	handler := web.Client(rpcs)
 	if len(p.ports.http) == 0 { // With separate HTTP ports, the client ports serve only gRPC.
-		server.Web(logPanics(handler, p.logger))
+		server.Web(httpapi.LogPanics(handler, p.logger))
 	}
 	listeners, forWeb := p.splitClients()
 	p.serveHTTP("client HTTP", handler, forWeb, nil)
 	listeners = append(listeners, p.serveLocal(handler)...)
 	p.services.start(name, func(ctx context.Context) error { return server.Run(ctx, listeners...) })
-}
-
-// logPanics logs the panics of a handler that does not run under net/http, which would otherwise
-// log them.
-func logPanics(handler http.Handler, log *slog.Logger) http.Handler {
-	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		defer func() {
-			if why := recover(); why != nil {
-				log.Debug("an HTTP handler panicked", "remote", r.RemoteAddr, "panic", why, "stack", string(debug.Stack()))
-				panic(http.ErrAbortHandler)
-			}
-		}()
-		handler.ServeHTTP(w, r)
-	})
 }
 
 // splitClients returns the gRPC listeners and the HTTP/1 listeners for the client ports.
@@ -91,6 +76,7 @@ func (p *process) serveHTTP(name string, handler http.Handler, on []net.Listener
 	if len(on) == 0 {
 		return
 	}
+	handler = httpapi.LogPanics(handler, p.logger)
 	prepareAll := func(server *http.Server) {
 		if prepare != nil {
 			prepare(server)

@@ -110,7 +110,7 @@ func (l *loopback) listenLocked(handler http.Handler, log *slog.Logger) error {
 			Prepare(server)
 			server.ErrorLog = slog.NewLogLogger(log.Handler(), slog.LevelDebug)
 		}
-		if err := httpapi.Serve(ctx, handler, prepare, ports[0]); err != nil {
+		if err := httpapi.Serve(ctx, httpapi.LogPanics(handler, log), prepare, ports[0]); err != nil {
 			log.Warn("failed to serve the web UI", "error", err)
 		}
 		log.Info("closed the loopback port of the web UI")

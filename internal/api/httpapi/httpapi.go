@@ -12,6 +12,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"log/slog"
 	"maps"
@@ -19,6 +20,7 @@ import (
 	"net/http"
 	"net/http/pprof"
 	"runtime"
+	"runtime/debug"
 	"slices"
 	"strings"
 	"sync"
@@ -276,4 +278,21 @@ func Serve(ctx context.Context, handler http.Handler, prepare func(*http.Server)
 		prepare(server)
 	}
 	return listen.ServeHTTP(ctx, server, listeners...)
+}
+
+// LogPanics logs the panics of a handler as errors. net/http would log them among the harmless faults of clients.
+func LogPanics(handler http.Handler, log *slog.Logger) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		defer func() {
+			why := recover()
+			if why == nil {
+				return
+			}
+			if err, _ := why.(error); !errors.Is(err, http.ErrAbortHandler) {
+				log.Error("an HTTP handler panicked", "remote", r.RemoteAddr, "panic", why, "stack", string(debug.Stack()))
+			}
+			panic(http.ErrAbortHandler)
+		}()
+		handler.ServeHTTP(w, r)
+	})
 }

@@ -331,3 +331,19 @@ func TestServeLimitsNeitherBodySizeNorDuration(t *testing.T) {
 		}
 	})
 }
+
+func TestPanicIsLoggedAsAnErrorUnlessItAbortsAResponse(t *testing.T) {
+	var log testkit.Log
+	for _, why := range []any{"a bug", http.ErrAbortHandler} {
+		server := httptest.NewServer(LogPanics(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { panic(why) }), log.Logger()))
+		request := testkit.Value(http.NewRequestWithContext(t.Context(), http.MethodGet, server.URL, nil))(t)
+		if response, err := server.Client().Do(request); err == nil {
+			response.Body.Close()
+			t.Errorf("%v: the request succeeds", why)
+		}
+		server.Close()
+	}
+	if log.Count("panicked") != 1 || log.Count("ERROR", "a bug") != 1 {
+		t.Errorf("want one error in the log:\n%s", log.String())
+	}
+}
