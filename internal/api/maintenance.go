@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"kvd/internal/base/clock"
 	"kvd/internal/base/etcdversion"
 	"kvd/internal/doctor/notice"
 	"kvd/internal/doctor/symptom"
@@ -85,7 +86,7 @@ func (m *maintenance) status(ctx context.Context, _ *pb.StatusRequest, _ []byte)
 		symptoms = append(symptoms, m.warnings()...)
 	}
 	for _, s := range symptoms {
-		if s.Kind.FailsReadiness() || len(rpc.Metadata(ctx, symptom.WarningsKey)) > 0 {
+		if s.Kind.BlocksWrites() || len(rpc.Metadata(ctx, symptom.WarningsKey)) > 0 {
 			reply.Errors = append(reply.Errors, s.StatusError())
 		}
 	}
@@ -116,6 +117,7 @@ func storageVersion(v *state.View) string {
 // defragment defragments the database if the disk has enough space for a copy. A full disk would
 // make the member exit at its next write.
 func (m *maintenance) defragment(ctx context.Context, _ *pb.DefragmentRequest, _ []byte) (any, error) {
+	m.awaitCompaction(ctx)
 	if err := m.checkDiskSpace(m.store.InUse() + int64(m.member.Pending())); err != nil {
 		return nil, status.Errorf(codes.ResourceExhausted, "etcdserver: cannot defragment the database: %v", err)
 	}
@@ -123,6 +125,28 @@ func (m *maintenance) defragment(ctx context.Context, _ *pb.DefragmentRequest, _
 		return nil, err
 	}
 	return &pb.DefragmentResponse{}, nil
+}
+
+const (
+	maxCompactionWait = time.Minute
+	compactionPoll    = 10 * time.Millisecond
+)
+
+// awaitCompaction waits until the compacted records have been removed, so that a defragmentation does not copy them. It
+// leaves most of the caller's time for the defragmentation.
+func (m *maintenance) awaitCompaction(ctx context.Context) {
+	limit := maxCompactionWait
+	if deadline, ok := ctx.Deadline(); ok {
+		limit = min(limit, time.Until(deadline)/4)
+	}
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	compacted := m.member.View().Keys.Compacted()
+	for m.member.View().Swept < compacted {
+		if clock.Sleep(ctx, compactionPoll) != nil {
+			return
+		}
+	}
 }
 
 // defragmentStore defragments this member's database. If configured, the health service reports

@@ -45,3 +45,18 @@ func TestNoPutFailsDuringDefragmentation(t *testing.T) {
 		}
 	}
 }
+
+func TestDefragmentationWaitsForARunningCompaction(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, oracle.ClusterOptions{Size: 1, Args: []string{"--compaction-batch-limit=2", "--compaction-sleep-interval=50ms"}})
+	kv := pb.NewKVClient(c.Dial(0))
+	var revision int64
+	for range 100 {
+		revision = testkit.Value(kv.Put(t.Context(), &pb.PutRequest{Key: []byte("k"), Value: make([]byte, 100_000)}))(t).Header.Revision
+	}
+	testkit.Value(kv.Compact(t.Context(), &pb.CompactionRequest{Revision: revision}))(t)
+	testkit.Value(pb.NewMaintenanceClient(c.Dial(0)).Defragment(t.Context(), &pb.DefragmentRequest{}))(t)
+	if size := testkit.Value(c.Status(t.Context(), 0))(t).DbSize; size > 1e6 {
+		t.Errorf("the database still has %d bytes", size)
+	}
+}

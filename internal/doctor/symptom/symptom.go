@@ -119,7 +119,7 @@ func (l List) Has(kinds ...Kind) bool {
 }
 
 // WarningsKey is the gRPC metadata key with which a client asks for warnings to be included in the
-// errors field of a Status response. Other clients receive only the symptoms that fail readiness,
+// errors field of a Status response. Other clients receive only the symptoms that block writes,
 // because they may treat any error as a failed member.
 const WarningsKey = "kvd-warnings"
 
