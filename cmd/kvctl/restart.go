@@ -69,7 +69,8 @@ permission to stop.
 
 If the cluster has only one or two voters, or has already lost quorum, the command
 succeeds with a warning, because waiting would not make the stop any safer. A voter
-always waits while kvd replaces another voter, but not after "member remove".`,
+always waits while kvd replaces another voter, but not after "member remove". It also
+waits while new connections to or from a connected voter fail, because it may not return.`,
 		Example: `  kvctl member may-stop --wait=10m && systemctl reboot`,
 		Run: p.runInSession(func(s *session, _ *cobra.Command) error {
 			c, err := s.coordinator()

@@ -31,7 +31,7 @@ const (
 
 // configMonitor reports that the process would not start again, until that is repaired. It never acts.
 //
-// It checks the configuration when the files have changed. This process knows only its own version, and the
+// It checks the configuration when its files or the unit's have changed. This process knows only its own version, and the
 // unit that it was started with, so the check of the installed unit has the last word. That one starts
 // root processes, and runs only if it could add something.
 type configMonitor struct {
@@ -42,7 +42,8 @@ type configMonitor struct {
 
 	// Only run uses these fields.
 	checked     string // the fingerprint of the files at the last check
-	isOutdated  bool   // another version is installed
+	isOutdated  bool   // another version is installed, or the unit has changed
+	unitFiles   systemd.UnitEdits
 	nextRecheck time.Time
 }
 
@@ -59,9 +60,14 @@ func (m *configMonitor) run(ctx context.Context) {
 		return
 	}
 	files := m.checked
+	m.unitFiles = systemd.NewUnitEdits()
 	for now := range clock.Polls(ctx, configPoll) {
 		earlier := files
 		files = m.in.Config.Fingerprint()
+		if m.in.Notifier.Supervised() && m.unitFiles.WereLoaded() {
+			m.isOutdated = true
+			m.checked = ""
+		}
 		isRecheckDue := m.failed.Load() != nil && now.After(m.nextRecheck)
 		switch report := takeUpgradeReport(); {
 		case report != "":

@@ -10,6 +10,7 @@ import (
 
 	"kvd/internal/cluster/restart"
 	"kvd/internal/cluster/restart/rolling"
+	"kvd/internal/config"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
 	"kvd/internal/systemd"
@@ -118,6 +119,8 @@ func (m *memberRole) newCoordinator() *restart.Coordinator {
 		Restart:        m.in.RestartUnit,
 		Role:           m.cluster.pilot.Role,
 		IsDisputed:     func() bool { return len(m.splitBrain.reports.current()) > 0 },
+		DialsFail:      func(id member.ID) bool { return m.transport.DialsFail(id) },
+		PeerURLs:       config.URLStrings(m.config.Advertise.Peer),
 		Supervised:     m.in.Notifier.Supervised(),
 		Logger:         m.logger,
 		Registry:       m.registry,

@@ -36,6 +36,8 @@ func memberFamilies() []family {
 			self, _ := r.view.Members.Member(r.id)
 			return int(boolToFloat(self.Learner))
 		}),
+		gauge("kvd_voters", "The number of voters in this member's member list.",
+			func(r *sample) int { return len(member.Voters(r.view.Members.Members())) }),
 		gauge("kvd_leader_priority", "This member's leader-priority; 0 for a tie-breaker.",
 			func(r *sample) uint64 { return uint64(r.priority) }),
 		gauge("etcd_debugging_auth_revision", "The current revision of the users and roles.",

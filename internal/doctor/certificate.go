@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
+	"errors"
 	"fmt"
 	"maps"
 	"net"
@@ -164,7 +165,8 @@ func (c *Client) servedValidity(ctx context.Context, address string, peer bool) 
 
 // isTLSAlert reports whether the remote side rejected the TLS handshake.
 func isTLSAlert(err error) bool {
-	return err != nil && strings.Contains(err.Error(), "remote error: tls: ")
+	failed, ok := errors.AsType[*net.OpError](err) // crypto/tls does not export the type of a received alert.
+	return ok && failed.Op == "remote error"
 }
 
 // Remaining formats the time left until a certificate expires.

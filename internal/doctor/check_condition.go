@@ -80,9 +80,6 @@ func (c *Cluster) adviseMoveLeader() string {
 		mayBeTieBreaker := m.metrics == nil || m.isKvd() && m.metrics.priority == 0
 		return m.isWriter() && !m.Symptoms().Has(symptom.WALSlow, symptom.WALOutlier) && !mayBeTieBreaker
 	})
-	linked := func(a, b *Member) bool {
-		return a == b || len((&Cluster{Members: []*Member{a, b}}).Disconnected()) == 0
-	}
 	byProgress := func(a, b *Member) int { return cmp.Compare(a.Status.GetRaftIndex(), b.Status.GetRaftIndex()) }
 	to, reachesAll := quorum.Successor(candidates, c.up(), linked, byProgress)
 	if !reachesAll {

@@ -20,10 +20,15 @@ const (
 	remedyReconnect = "restore the connections between the members, and restart no member until then"
 )
 
-// connectedWriters returns the size of a group of voters that can write and are all connected to each
-// other. It leaves out the worst-connected voter until the rest are, so the result is a lower bound.
-func (c *Cluster) connectedWriters() int {
-	group := &Cluster{Members: c.filter((*Member).isWriter)}
+// linked reports whether two members are connected, as far as they tell.
+func linked(a, b *Member) bool {
+	return a == b || len((&Cluster{Members: []*Member{a, b}}).Disconnected()) == 0
+}
+
+// countConnected returns the size of a group of the selected members that are all connected to each
+// other. It leaves out the worst-connected member until the rest are, so the result is a lower bound.
+func (c *Cluster) countConnected(selects func(*Member) bool) int {
+	group := &Cluster{Members: c.filter(selects)}
 	for len(group.Disconnected()) > 0 {
 		worst := slices.MaxFunc(group.Members, func(a, b *Member) int { return group.missingConnections(a) - group.missingConnections(b) })
 		group.Members = group.filter(func(m *Member) bool { return m != worst })
@@ -32,14 +37,14 @@ func (c *Cluster) connectedWriters() int {
 }
 
 // writersDisconnected reports whether two voters that can write are not connected.
-func (c *Cluster) writersDisconnected() bool { return c.connectedWriters() < c.writers() }
+func (c *Cluster) writersDisconnected() bool {
+	return c.countConnected((*Member).isWriter) < c.writers()
+}
 
 // partitioned reports whether no voter is connected to enough others to lead them.
 func (c *Cluster) partitioned() bool {
 	all, _ := c.voters()
-	group := &Cluster{Members: c.filter((*Member).isWriter)}
-	reachesQuorum := func(m *Member) bool { return len(group.Members)-group.missingConnections(m) >= quorum.Size(all) }
-	return !slices.ContainsFunc(group.Members, reachesQuorum)
+	return !quorum.CanElect(all, c.filter((*Member).isWriter), linked)
 }
 
 // checkDNS reports the members that cannot resolve the names of other members. It relies on their

@@ -3,6 +3,7 @@ package doctor
 import (
 	"errors"
 	"fmt"
+	"net"
 	"regexp"
 	"slices"
 	"strings"
@@ -203,7 +204,9 @@ func TestEachProblemIsFoundWithItsRemedy(t *testing.T) {
 		{"a move from etcd", 3, func(e *examination) { e.Members[0].metrics.kvdVersion = "1.4.0" }, Note, "versions", "etcd 3.7.5: m2 m3; kvd 1.4.0: m1", "run together"},
 		{"an upgrade of kvd", 3, func(e *examination) { e.builtinCA(1, 2).Members[0].metrics.kvdVersion = "1.3.1" }, Warning, "versions", "kvd 1.3.1: m1; kvd 1.5.0: m2 m3", "finish the upgrade"},
 		{"a clock ahead", 3, func(e *examination) { e.Members[1].metrics.clockAhead = day }, Warning, "clocks", "m2 is 24h0m0s ahead", "timedatectl"},
-		{"a clock behind", 3, func(e *examination) { e.down(1, errors.New("Get x: remote error: tls: expired certificate")) }, Problem, "members", "rejected this client's TLS handshake: expired certificate", "clock"},
+		{"a clock behind", 3, func(e *examination) {
+			e.down(1, &net.OpError{Op: "remote error", Err: errors.New("tls: expired certificate")})
+		}, Problem, "members", "rejected this client's TLS handshake: expired certificate", "clock"},
 		{"a certificate from tomorrow", 3, func(e *examination) { e.Members[0].PeerCertificate.NotBefore = examined.Add(day) }, Problem, "certificates", "not valid before 2026-01-03", "clock"},
 		{"no backup", 3, func(e *examination) { e.builtinCA(1, 2).Members[0].metrics.backups = nil }, Note, "backup", "no continuous backup", "set backup"},
 		{"no backup of etcd", 3, func(e *examination) { e.Members[0].metrics.backups = nil }, Note, "backup", "no continuous backup", "kvd backup run"},
@@ -413,5 +416,11 @@ func TestAMemberThatHasNeverJoinedIsNotAskedForItsHash(t *testing.T) {
 	c := &Client{Timeout: time.Minute, Dial: func(...string) (*clientv3.Client, error) { return nil, errors.New("refused") }}
 	if hashes := hashMembers(t.Context(), c, e.Cluster); len(hashes) != 1 || hashes[1].err == nil {
 		t.Errorf("got %v", hashes)
+	}
+}
+
+func TestAHostNameIsNoCertificateError(t *testing.T) {
+	if err := (&net.DNSError{Name: "certificates.example.com", Err: "no such host"}); isCertificateError(err) {
+		t.Errorf("%q counts as a certificate error", err)
 	}
 }

@@ -11,6 +11,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"kvd/internal/cluster/quorum"
+	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/doctor/symptom"
 )
 
@@ -37,7 +38,12 @@ func (c *Cluster) losingQuorum() bool {
 // FailuresTolerated returns how many more voters may fail, whichever they are, before writes can stop.
 func (c *Cluster) FailuresTolerated() int {
 	all, _ := c.voters()
-	return max(c.connectedWriters()-quorum.Size(all), 0)
+	for _, stopped := range c.Members { // This is the question of "kvctl member may-stop".
+		if !quorum.CanElect(all, c.filter(func(m *Member) bool { return m.isReady() && m != stopped }), linked) {
+			return 0
+		}
+	}
+	return max(c.countConnected((*Member).isReady)-quorum.Size(all), 1)
 }
 
 // capacity describes how many voters count toward quorum.
@@ -77,7 +83,14 @@ func (c *Cluster) impairment() string {
 			}
 		}
 	}
+	if lagging := c.laggingVoters(); len(lagging) > 0 {
+		return fmt.Sprintf("%s: it is not caught up, because a linearizable read takes over %s", lagging[0].Label(), rolling.ReadTimeout)
+	}
 	return ""
+}
+
+func (c *Cluster) laggingVoters() []*Member {
+	return c.filter(func(m *Member) bool { return m.isWriter() && m.lags })
 }
 
 // leaderlessVoters returns the voters that respond but know no leader.
@@ -164,6 +177,8 @@ func (c *Cluster) tolerance() string {
 		return "the cluster tolerates " + english.Plural(margin, "failure", "")
 	case c.writersDisconnected():
 		return "one more failure can lose quorum"
+	case len(c.laggingVoters()) > 0:
+		return "one more failure can stop writes"
 	case c.writers() == all:
 		return "any failure loses quorum"
 	}

@@ -24,6 +24,7 @@ type Member struct {
 	// obscured means that the member does not respond to this client, but may be up: either another member
 	// is connected to it, or the whole cluster is obscured.
 	obscured   bool
+	lags       bool // a linearizable read has taken longer than rolling.ReadTimeout
 	position   position
 	stall      symptom.Symptom // observed by the survey; zero if none
 	metrics    *metrics        // nil if unavailable
@@ -148,6 +149,9 @@ func (m *Member) CanWrite() bool {
 }
 
 func (m *Member) isWriter() bool { return !m.GetIsLearner() && m.CanWrite() }
+
+// isReady reports whether the member counts toward the quorum that remains after another one stops.
+func (m *Member) isReady() bool { return m.isWriter() && !m.lags }
 
 // missedJoinOf reports whether a hung disk or a stalled applier has kept m from applying the entry
 // that added other to the cluster.

@@ -2,6 +2,7 @@ package doctor
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"slices"
@@ -134,5 +135,5 @@ func isNetworkError(err error) bool {
 }
 
 func isCertificateError(err error) bool {
-	return isTLSAlert(err) || strings.Contains(err.Error(), "certificate")
+	return isTLSAlert(err) || errors.As(err, new(*tls.CertificateVerificationError))
 }

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"kvd/internal/base/clock"
+	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/doctor/notice"
 	"kvd/internal/doctor/symptom"
 )
@@ -140,6 +141,11 @@ func isNotServing(ctx context.Context, client *clientv3.Client) bool {
 // whether missing connections persist, and the members' certificates.
 func (c *Cluster) probe(ctx context.Context, client *Client, source *clientv3.Client, clients map[uint64]*clientv3.Client) {
 	var queries sync.WaitGroup
+	for _, m := range c.filter((*Member).isWriter) {
+		if c.quorumMargin() >= 0 && m.Status.GetLeader() != 0 {
+			queries.Go(func() { m.lags = readTimesOut(ctx, clients[m.GetID()]) })
+		}
+	}
 	var latest map[uint64]progress
 	queries.Go(func() {
 		if client.Passive && c.quorumMargin() >= 0 && c.Leader() != nil {
@@ -174,6 +180,15 @@ func (c *Cluster) probe(ctx context.Context, client *Client, source *clientv3.Cl
 			m.stall = p.stall
 		}
 	}
+}
+
+// readTimesOut reports whether a voter fails the linearizable read that "kvctl member may-stop" requires of it.
+// MemberList is such a read, and needs no permission on any key.
+func readTimesOut(ctx context.Context, client *clientv3.Client) bool {
+	limited, cancel := context.WithTimeout(ctx, rolling.ReadTimeout)
+	defer cancel()
+	_, err := client.MemberList(limited)
+	return IsTimeout(err) && ctx.Err() == nil
 }
 
 // endpointResult is the result of querying one endpoint.

@@ -3,6 +3,8 @@ package systemd
 import (
 	"errors"
 	"fmt"
+	"os"
+	"path/filepath"
 	"strconv"
 	"strings"
 	"unicode/utf8"
@@ -109,4 +111,38 @@ func unescape(text string) (string, int, error) {
 		return string(r), len(text) - len(rest), nil
 	}
 	return string([]byte{byte(r)}), len(text) - len(rest), nil
+}
+
+// UnitEdits detects that systemd has loaded an administrator's changes to kvd's service units. It needs no privileges.
+type UnitEdits struct{ reload, files string }
+
+// reloadSign changes at each "systemctl daemon-reload", which creates the generators' directories in it again.
+const reloadSign = "/run/systemd"
+
+// NewUnitEdits returns a detector for the changes from now on.
+func NewUnitEdits() (e UnitEdits) {
+	e.WereLoaded()
+	return e
+}
+
+// WereLoaded reports whether changes have been loaded since the last call.
+func (e *UnitEdits) WereLoaded() bool {
+	before := *e
+	e.reload = modificationTimes(reloadSign)
+	if e.reload != before.reload {
+		const units = "/etc/systemd/system/kvd*.service"
+		e.files = modificationTimes(units) + modificationTimes(units+".d/*.conf")
+	}
+	return e.files != before.files
+}
+
+func modificationTimes(pattern string) string {
+	var text strings.Builder
+	paths, _ := filepath.Glob(pattern) // It fails only for an invalid pattern.
+	for _, path := range paths {
+		if info, err := os.Stat(path); err == nil {
+			fmt.Fprintln(&text, path, info.ModTime().UnixNano())
+		}
+	}
+	return text.String()
 }

@@ -13,10 +13,11 @@ groups:
         annotations:
           summary: '{{ $value }} members of {{ $labels.job }} are down or cannot be scraped.'
           description: 'Check the hosts and `journalctl -u kvd`. The cluster stays available as long as it has quorum.'
-      # A member that is down counts as a voter, unless it was a learner at each scrape of the last day.
+      # The second half applies if no member reports the number of voters, because all are down or run kvd 1.13 or older.
+      # A member that is down then counts as a voter, unless it was a learner at each scrape of the last day.
       - alert: KvdQuorumAtRisk
         expr: |-
-          sum by (job) (up{job=~"kvd.*"} unless on (job, instance) (etcd_server_is_learner{job=~"kvd.*"} or min_over_time(etcd_server_is_learner{job=~"kvd.*"}[1d])) == 1) < floor(count by (job) (up{job=~"kvd.*"} unless on (job, instance) (etcd_server_is_learner{job=~"kvd.*"} or min_over_time(etcd_server_is_learner{job=~"kvd.*"}[1d])) == 1) / 2) + 2 and min by (job) (up{job=~"kvd.*"} unless on (job, instance) (etcd_server_is_learner{job=~"kvd.*"} or min_over_time(etcd_server_is_learner{job=~"kvd.*"}[1d])) == 1) == 0
+          (sum by (job) (etcd_server_is_learner{job=~"kvd.*"} == bool 0) < floor(max by (job) (kvd_voters{job=~"kvd.*"} > 0) / 2) + 2 < max by (job) (kvd_voters{job=~"kvd.*"} > 0) and min by (job) (up{job=~"kvd.*"}) == 0) or (sum by (job) (up{job=~"kvd.*"} unless on (job, instance) (etcd_server_is_learner{job=~"kvd.*"} or min_over_time(etcd_server_is_learner{job=~"kvd.*"}[1d])) == 1) < floor(count by (job) (up{job=~"kvd.*"} unless on (job, instance) (etcd_server_is_learner{job=~"kvd.*"} or min_over_time(etcd_server_is_learner{job=~"kvd.*"}[1d])) == 1) / 2) + 2 and min by (job) (up{job=~"kvd.*"} unless on (job, instance) (etcd_server_is_learner{job=~"kvd.*"} or min_over_time(etcd_server_is_learner{job=~"kvd.*"}[1d])) == 1) == 0 unless max by (job) (kvd_voters{job=~"kvd.*"} > 0))
         for: 3m
         labels:
           severity: critical

@@ -350,3 +350,28 @@ func raiseAlarm(t *testing.T, c *clientv3.Client) (any, error) {
 		Action: pb.AlarmRequest_ACTIVATE, MemberID: 77, Alarm: pb.AlarmType_NOSPACE,
 	})
 }
+
+func TestQuorumAlertCountsOnlyCurrentVoters(t *testing.T) {
+	t.Parallel()
+	var cases strings.Builder
+	for _, c := range []struct {
+		voters, up int
+		fires      bool
+	}{{1, 1, false}, {3, 3, false}, {3, 2, true}, {3, 0, true}, {5, 4, false}, {5, 3, true}} {
+		fmt.Fprintf(&cases, "  - name: %d of %d are up\n    interval: 1m\n    input_series:\n", c.up, c.voters)
+		for i := range c.voters + 1 { // The last target is a voter that has been replaced.
+			for name, value := range map[string]int{"up": 1, "etcd_server_is_learner": 0, "kvd_voters": c.voters} {
+				values := fmt.Sprintf("%d+0x9", value)
+				if i >= c.up && name == "up" {
+					values = "1 0+0x8"
+				} else if i >= c.up {
+					values = fmt.Sprintf("%d stale", value)
+				}
+				fmt.Fprintf(&cases, "      - {series: '%s{job=\"kvd\",instance=\"%d\"}', values: '%s'}\n", name, i, values)
+			}
+		}
+		expected := map[bool]string{false: "[]", true: "[{labels: '{}', value: 1}]"}[c.fires]
+		fmt.Fprintf(&cases, "    promql_expr_test: [{expr: 'count(ALERTS{alertname=\"KvdQuorumAtRisk\",alertstate=\"firing\"})', eval_time: 9m, exp_samples: %s}]\n", expected)
+	}
+	testRules(t, cases.String())
+}

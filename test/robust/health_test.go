@@ -150,6 +150,10 @@ func TestSlowLeaderStaysUntilTheOperatorFollowsTheDoctor(t *testing.T) {
 		}
 	})
 	_, advice, _ := strings.Cut(c.awaitKvctl(0, "doctor -w json", "run kvctl move-leader"), "run kvctl move-leader")
+	c.awaitKvctl(0, "status", "DEGRADED")
+	if status := testkit.Value(c.Status(t.Context(), 0))(t); len(status.Errors) > 0 {
+		t.Errorf("etcd's tools see the errors %q", status.Errors)
+	}
 	target, _, _ := strings.Cut(advice, " to ")
 	c.awaitKvctl(0, "move-leader"+target, "Leadership transferred")
 }
@@ -240,4 +244,40 @@ func TestAFollowerThatReceivesOnlySmallPacketsIsReported(t *testing.T) {
 	if err == nil || err.Error() != rpctypes.ErrGRPCUnhealthy.Error() {
 		t.Fatalf("removing one of the two members that receive entries: %v", err)
 	}
+}
+
+func TestStatusAndMayStopAgreeAboutAVoterThatIsFarBehind(t *testing.T) {
+	t.Parallel()
+	socket := oracle.NewHost(t, "first").Socket()
+	c := newCluster(t, oracle.ClusterOptions{Size: 3, Net: oracle.NewNetworkOf(t, 3), Args: electionFlag(longElection), Member: func(i int, o *oracle.Options) {
+		if i == 0 {
+			o.Args = append(o.Args, "--local-socket="+socket)
+		}
+	}})
+	c.lead(0)
+	c.awaitKvctl(0, "status", "healthy")
+
+	c.Net.Qdisc(c.Net.Downlink(2), "replace", "root", "tbf", "rate", "4mbit", "burst", "64k", "limit", "128k")
+	putNoise(t, c.Members[0], 400, 100_000)
+	c.awaitKvctl(0, "status", "one more failure can stop writes; m3: it is not caught up")
+	testkit.Eventually(t, "may-stop denies the stop", func() bool {
+		output, err := oracle.Kvctl(t).Run(t, "--endpoints=unix://"+socket, "member", "may-stop")
+		return err != nil && strings.Contains(output, "quorum without this member")
+	})
+}
+
+func TestMemberMayStopToOpenItsNewPeerPort(t *testing.T) {
+	t.Parallel()
+	socket := oracle.NewHost(t, "first").Socket()
+	c := newCluster(t, oracle.ClusterOptions{Size: 3, Member: func(i int, o *oracle.Options) {
+		if i == 0 {
+			o.Args = append(o.Args, "--local-socket="+socket)
+		}
+	}})
+	c.awaitKvctl(1, "member update m1 --peer-urls=http://"+testkit.FreeAddress(t), "updated")
+	c.awaitKvctl(1, "status", "new connections to")
+	testkit.Eventually(t, "may-stop permits the stop", func() bool {
+		_, err := oracle.Kvctl(t).Run(t, "--endpoints=unix://"+socket, "member", "may-stop")
+		return err == nil
+	})
 }

@@ -2,8 +2,16 @@
 // imports nothing else in kvd, so that the state machine and kvctl can both use it.
 package quorum
 
+import "slices"
+
 // Size returns how many of a cluster's voters must agree. No other code computes a quorum.
 func Size(voters int) int { return voters/2 + 1 }
+
+// CanElect reports whether the available voters, of the given total, can elect a leader: one of them must be linked
+// to a quorum. Every member must count as linked to itself.
+func CanElect[M any](voters int, available []M, linked func(a, b M) bool) bool {
+	return slices.ContainsFunc(available, func(candidate M) bool { return Reach(candidate, available, linked) >= Size(voters) })
+}
 
 // Successor returns the candidate that should become the next leader, or the zero value if there is no
 // candidate. No other code chooses a successor.

@@ -7,9 +7,11 @@ import (
 	"strings"
 	"time"
 
+	"kvd/internal/cluster/quorum"
 	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/doctor/symptom"
+	"kvd/internal/state/member"
 )
 
 const (
@@ -125,10 +127,32 @@ func (c *Coordinator) obstacle(ctx context.Context, s survey.Cluster, a attempt)
 		return rolling.Wait{Reason: rolling.ForAlarm, Detail: fmt.Sprintf("the alarm %s to be cleared", s.FirstAlarm)}
 	case awaited != "":
 		return rolling.Wait{Reason: rolling.ForQuorum, Detail: awaited}
-	case locked.Reason != "", c.exemption(s, a) != "":
+	case locked.Reason != "":
 		return locked
 	}
-	return waitForQuorum(c.Surveyor.Ask(ctx, s), time.Now())
+	isExempt := c.exemption(s, a) != ""
+	if self, _ := s.Members.Find(s.Self); isExempt && (self.Learner || len(s.Members.Voters()) == 1) {
+		return rolling.Wait{}
+	}
+	s = c.Surveyor.Ask(ctx, s)
+	switch lost := c.lostAtRestart(s); {
+	case len(lost) > 0 && !a.skipCheck:
+		return rolling.Wait{Reason: rolling.ForQuorum, Detail: "new peer connections with " + lost.Labels() +
+			` to succeed, because this member may not return (see "kvctl doctor"; --skip-check overrides this)`}
+	case isExempt:
+		return rolling.Wait{}
+	}
+	return waitForQuorum(s, time.Now())
+}
+
+// lostAtRestart returns the voters to which this member is connected, but could not connect again.
+func (c *Coordinator) lostAtRestart(s survey.Cluster) survey.Members {
+	self, _ := s.Members.Find(s.Self)
+	if !member.SameURLs(self.PeerURLs, c.PeerURLs) { // After "member update", only the restart opens the new port.
+		return nil
+	}
+	fails := func(from, to survey.Member) bool { return slices.Contains(from.RestartState.DialsFail, uint64(to.ID)) }
+	return s.Members.Voters().Where(func(m survey.Member) bool { return fails(self, m) || fails(m, self) })
 }
 
 // membershipObstacle returns what the member waits for even if all members are up and connected, or "". A client
@@ -181,14 +205,11 @@ func waitForQuorum(s survey.Cluster, now time.Time) rolling.Wait {
 			available = append(available, m)
 		}
 	}
-	isAvailable := func(m survey.Member) bool { return slices.Contains(available.IDs(), m.ID) }
-	couldLead := func(candidate survey.Member) bool {
-		return s.Members.FormQuorum(func(m survey.Member) bool { return isAvailable(m) && survey.Linked(candidate, m) })
-	}
-	if available.Any(couldLead) {
+	voters := len(s.Members.Voters())
+	if quorum.CanElect(voters, available, survey.Linked) {
 		return rolling.Wait{}
 	}
-	if s.Members.FormQuorum(isAvailable) {
+	if len(available) >= quorum.Size(voters) {
 		missing = []string{"the other voters are not connected to each other"}
 	}
 	return rolling.Wait{Reason: rolling.ForQuorum, Detail: "quorum without this member: " + strings.Join(missing, ", ")}
@@ -225,6 +246,9 @@ func (c *Coordinator) State(ctx context.Context) rolling.Member {
 	}
 	s.AbsentRoles = map[uint64]*rolling.Role{}
 	for _, m := range c.Surveyor.View().Members.Without(c.Surveyor.Self) {
+		if c.DialsFail != nil && c.DialsFail(m.ID) {
+			s.DialsFail = append(s.DialsFail, uint64(m.ID))
+		}
 		if m.IsUp() {
 			s.Connected = append(s.Connected, uint64(m.ID))
 		} else if m.RoleKnown {

@@ -41,6 +41,10 @@ type Dependencies struct {
 	// IsDisputed reports whether a peer reports this member as removed, in a split brain. The member would
 	// then exit at its next start.
 	IsDisputed func() bool
+	// DialsFail reports whether new connections to a connected member keep failing. It may be nil.
+	DialsFail func(member.ID) bool
+	// PeerURLs holds the URLs that this process was configured to advertise.
+	PeerURLs []string
 	// Role returns the value of rolling.Member.Role. It may be nil.
 	Role func() *rolling.Role
 	// Renew resets a lease to its full TTL.

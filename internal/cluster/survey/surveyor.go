@@ -20,7 +20,7 @@ const (
 	RequestTimeout = 3 * time.Second
 	// barrierTimeout is shorter than RequestTimeout, so that a member without a leader can report that
 	// before its caller times out.
-	barrierTimeout = 2 * time.Second
+	barrierTimeout = rolling.ReadTimeout
 )
 
 // Replica is the surveyor's interface to the local member. All methods are safe for concurrent use.

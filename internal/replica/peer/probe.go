@@ -166,9 +166,8 @@ func (t *Transport) Symptoms() symptom.List {
 	}
 	for _, id := range slices.Sorted(maps.Keys(peers)) {
 		p := peers[id]
-		dials := p.failedDials.load()
-		if dials.count >= toleratedFailures+len(p.urls.all()) && p.isActiveSince(dials.at) {
-			add(symptom.PeerDialsFail, "new connections to %s fail, although the open ones work", p, dials.err)
+		if err := p.dialError(); err != nil {
+			add(symptom.PeerDialsFail, "new connections to %s fail, although the open ones work", p, err)
 		}
 		snapshots := p.failedSnapshots.load()
 		isRetrying := p.snapshot.Load() || time.Since(snapshots.at) < snapshotRetryLimit
@@ -177,6 +176,19 @@ func (t *Transport) Symptoms() symptom.List {
 		}
 	}
 	return symptom.Merge(all)
+}
+
+// DialsFail reports whether a member is connected, but new connections to it keep failing.
+func (t *Transport) DialsFail(id member.ID) bool {
+	p := t.recipients.Load().peers[id]
+	return p != nil && p.dialError() != nil
+}
+
+func (p *peer) dialError() error {
+	if dials := p.failedDials.load(); dials.count >= toleratedFailures+len(p.urls.all()) && p.isActiveSince(dials.at) {
+		return dials.err
+	}
+	return nil
 }
 
 // unresolvedHosts reports the host names that the latest probes could not resolve.

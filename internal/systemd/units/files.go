@@ -199,11 +199,27 @@ func (s Service) list(dir, suffix string) (names []string) {
 	return names
 }
 
+// outsideNetworkMount returns the parent of the mount point if dir is on a network file system, and otherwise dir. systemd
+// looks up each path in ReadWritePaths= at every start, and would wait for a server that is down.
+func outsideNetworkMount(dir, mounts string) string {
+	for line := range strings.Lines(mounts) {
+		var device, point, kind string
+		_, err := fmt.Sscan(line, &device, &point, &kind)
+		isRemote := err == nil && hasAnyPrefix(kind, "nfs", "cifs", "smb", "ceph", "fuse", "autofs")
+		if isRemote && strings.HasPrefix(dir+"/", point+"/") && filepath.Dir(point) != "/" {
+			dir = filepath.Dir(point)
+		}
+	}
+	return dir
+}
+
 // AllowBackupDirs lets the service write to the backup directories of a restored cluster. It replaces
 // the drop-in that an earlier call wrote.
 func (s Service) AllowBackupDirs(ctx context.Context, dirs []string) error {
 	text := "# Written by \"kvd cluster recover\" for the backup of the restored cluster.\n[Service]\n"
+	mounts, _ := os.ReadFile(s.root + "/proc/self/mounts") // Without them, the directories themselves are named.
 	for _, dir := range dirs {
+		dir = outsideNetworkMount(dir, string(mounts))
 		text += "ReadWritePaths=" + strconv.Quote("-"+strings.ReplaceAll(dir, "%", "%%")) + "\n"
 	}
 	dropIns := filepath.Join(s.root+adminDir, s.unit()+".d")

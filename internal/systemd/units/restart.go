@@ -51,11 +51,16 @@ func RequestCheck(ctx context.Context) error { return request(ctx, requestCheck)
 // the output of a failed check, "" if the check has passed, and an error if the service cannot be checked.
 func RequestVerdict(ctx context.Context) (faults string, err error) {
 	err = request(ctx, requestVerdict)
-	if faults, isRejected := strings.CutPrefix(fmt.Sprint(err), responseRejected); isRejected {
-		return faults, nil
+	if rejected, ok := errors.AsType[rejectedError](err); ok {
+		return rejected.faults, nil
 	}
 	return "", err
 }
+
+// rejectedError is a response that begins with responseRejected.
+type rejectedError struct{ faults string }
+
+func (e rejectedError) Error() string { return e.faults }
 
 // RequestRestart asks systemd to queue a restart of this process's service.
 func RequestRestart(ctx context.Context) error { return request(ctx, requestRestart) }
@@ -91,7 +96,11 @@ func request(ctx context.Context, line string) error {
 	case strings.HasSuffix("\n"+string(response), "\n"+responseOK):
 		return nil
 	}
-	return errors.New(strings.TrimSpace(string(response)))
+	text := strings.TrimSpace(string(response))
+	if faults, isRejected := strings.CutPrefix(text, responseRejected); isRejected {
+		return rejectedError{faults}
+	}
+	return errors.New(text)
 }
 
 // Serve responds to one request on a connection that systemd has accepted.

@@ -422,3 +422,14 @@ func TestCheckReloadUsesNameAndEnvironmentOfTheProcess(t *testing.T) {
 		}
 	}
 }
+
+func TestWritablePathIsOutsideANetworkMount(t *testing.T) {
+	const mounts = "/dev/a / ext4 rw\nnas:/x /mnt/backup nfs4 rw\n/dev/b /var/backups ext4 rw\nnas:/y /nas nfs rw\n"
+	for dir, want := range map[string]string{
+		"/mnt/backup/kvd": "/mnt", "/mnt/backup": "/mnt", "/mnt/backups": "/mnt/backups", "/var/backups/kvd": "/var/backups/kvd", "/nas/kvd": "/nas/kvd",
+	} {
+		if got := outsideNetworkMount(dir, mounts); got != want {
+			t.Errorf("%s: got %s, want %s", dir, got, want)
+		}
+	}
+}

@@ -1,5 +1,7 @@
 package rolling
 
+import "time"
+
 // Reason is the condition that a member is waiting for before it may stop. The values are used as
 // metric labels.
 type Reason string
@@ -38,6 +40,8 @@ type Member struct {
 	// CannotWrite is true if the member has a hung disk or a stalled Raft log. Unavailable is then
 	// set, too.
 	CannotWrite bool `json:"cannot_write,omitempty"`
+	// DialsFail lists the connected members to which this member's new connections keep failing.
+	DialsFail []uint64 `json:"dials_fail,omitempty"`
 	// Connected lists the members that this member is connected to.
 	Connected []uint64 `json:"connected,omitempty"`
 	// Supervised is true if systemd restarts the member after it exits.
@@ -52,6 +56,9 @@ type Member struct {
 	// that has joined since, or was down when they last reported, has no other way to learn them.
 	AbsentRoles map[uint64]*Role `json:"absent_roles,omitempty"`
 }
+
+// ReadTimeout is how soon a voter must serve a linearizable read to count toward the quorum that remains after a stop.
+const ReadTimeout = 2 * time.Second
 
 // Role holds what autopilot and the leader priorities need to know about a member.
 type Role struct {

@@ -102,6 +102,7 @@ func (s *step) run(ctx context.Context) (members []Member, err error) {
 	ctx, cancel := context.WithTimeout(ctx, s.Timeout)
 	defer cancel()
 	s.report("restart requested")
+	isRequested := false // A restart that is already pending does not skip the checks.
 	for range clock.NowAndEvery(ctx, pollInterval) {
 		members, err = s.Members(ctx)
 		now := find(members, s.member.ID)
@@ -114,8 +115,10 @@ func (s *step) run(ctx context.Context) (members []Member, err error) {
 		case now.Process != s.member.Process:
 			s.report(fmt.Sprintf("serving again after %s", time.Since(began).Round(100*time.Millisecond)))
 			return members, nil
-		case !now.Pending, s.SkipCheck && now.Wait.Reason == ForCheck:
-			if err := s.Request(ctx, now.ID, Request{Process: now.Process, SkipCheck: s.SkipCheck}); err != nil {
+		case !now.Pending, s.SkipCheck && (!isRequested || now.Wait.Reason == ForCheck):
+			err := s.Request(ctx, now.ID, Request{Process: now.Process, SkipCheck: s.SkipCheck})
+			isRequested = err == nil
+			if err != nil {
 				s.report("the request failed; retrying: " + err.Error())
 			}
 		case now.Wait.Reason == ForCheck, now.Wait.Reason == ForSystemd:

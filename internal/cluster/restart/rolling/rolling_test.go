@@ -55,7 +55,7 @@ func (s *script) Request(_ context.Context, id uint64, r Request) error {
 		return nil
 	}
 	s.asked = append(s.asked, m.Name)
-	if m.Wait.Reason == "" || m.Wait.Reason == ForCheck && r.SkipCheck {
+	if m.Wait.Reason == "" || r.SkipCheck && (m.Wait.Reason == ForCheck || m.Wait.Detail == "new peer connections") {
 		s.backAt[id] = time.Now().Add(2 * time.Second)
 	}
 	return nil
@@ -125,4 +125,11 @@ func TestInterruptCancelsOnlyItsOwnRequest(t *testing.T) {
 			testkit.Contains(t, strings.Join(s.lines, "\n"), "b: waiting for the restart lock")
 		})
 	}
+}
+
+func TestSkipCheckReachesARestartThatIsAlreadyPending(t *testing.T) {
+	withScript(t, func(t *testing.T, s *script) {
+		s.members[1].Pending, s.members[1].Wait = true, Wait{Reason: ForQuorum, Detail: "new peer connections"}
+		s.expect(t, s.run(t.Context(), true), "bca")
+	})
 }
