@@ -62,6 +62,7 @@ func newClusterRecoverCommand(t *tool) *cobra.Command {
 			}
 			ctx, stop := cli.InterruptContext()
 			defer stop()
+			ctx = t.reportingDelays(ctx)
 			c := interruptibleConsole{o.console(t), ctx}
 			if from == "" {
 				plan, err := provision.PlanRecover(&o.Options, c)
@@ -119,7 +120,7 @@ func recoverySource(t *tool, from, replace string, point *pointInTimeFlags) (s p
 	if t.terminal {
 		s.Files.Progress = progress.Steps(terminal.Unescaped(t.errs))
 	}
-	if path, is := snapshotFile(from); is {
+	if path, is := t.snapshotFile(from); is {
 		if *point != (pointInTimeFlags{}) {
 			return s, fmt.Errorf("%s is a snapshot file, which holds a single point in time; "+
 				"the flags that select one need a continuous backup", from)

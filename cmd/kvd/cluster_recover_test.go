@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
@@ -23,6 +24,7 @@ import (
 
 	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
+	"kvd/internal/client/apiclient"
 	"kvd/internal/doctor/support"
 	"kvd/internal/pki"
 	"kvd/internal/replica/bootstrap"
@@ -38,10 +40,20 @@ import (
 func newPair(t *testing.T) (one, two *testHost) {
 	t.Helper()
 	one, two = newServiceHost(t, "one"), newServiceHost(t, "two")
-	wantExit(t, two.operatorCommand(t, "join", tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))), 0)
+	token := tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))
+	one.becomeOnlySigner(t)
+	wantExit(t, two.operatorCommand(t, "join", token), 0)
 	testkit.Value(one.client(t).Put(boundedContext(t), "greeting", "hello"))(t)
 	two.wantGreeting(t)
 	return one, two
+}
+
+func (h *testHost) becomeOnlySigner(t *testing.T) {
+	t.Helper()
+	status, text, err := apiclient.AskLocal(t.Context(), h.socket(), http.MethodPut, "/policy", map[string]string{"signers": "one"})
+	if err != nil || status != http.StatusOK {
+		t.Fatalf("set the policy: %d %s, %v", status, text, err)
+	}
 }
 
 func (h *testHost) clusterID(t *testing.T) string {
@@ -356,7 +368,7 @@ func TestRecoveryIgnoresTheLogOfARemovedMember(t *testing.T) {
 	wantExit(t, one.recoverOffline(t), 0)
 	running := one.start(t)
 	running.awaitLine(t, "ready to serve client requests")
-	testkit.Value(one.client(t).MemberAdd(boundedContext(t), []string{"http://" + testkit.FreeAddress(t)}))(t) // It never starts.
+	testkit.Value(one.client(t).MemberAdd(boundedContext(t), []string{"http://" + two.peerAddress()}))(t) // It never starts.
 
 	// The real member would exit if it reached this survivor, but would not know of one that has joined later.
 	id := member.ID(testkit.Value(wal.IdentityOf(filepath.Join(two.data(), "member", "wal")))(t).Member)
@@ -1000,4 +1012,50 @@ func TestLostClusterIsRebuiltWithRestoreCreateAndJoin(t *testing.T) {
 	other.createFromSnapshot(t, file)
 	other.token(t)
 	other.wantGreeting(t)
+}
+
+func TestRemovedHostStaysRemovedAfterARestore(t *testing.T) {
+	t.Parallel()
+	one, two := newPair(t)
+	removed := testkit.Value(wal.IdentityOf(filepath.Join(two.data(), "member", "wal")))(t).Member
+	testkit.Retry(t, "the second host is removed", func(ctx context.Context) error {
+		_, err := one.client(t).MemberRemove(ctx, removed)
+		return err
+	})
+	file := one.snapshot(t)
+	one.service(t, "stop")
+	wantExit(t, one.operatorCommand(t, "recover", "--yes", "--from="+file), 0)
+
+	accepts := func(h *testHost) bool {
+		cert := testkit.Value(tls.LoadX509KeyPair(h.data()+"/tls/peer.crt", h.data()+"/tls/member.key"))(t)
+		client := &http.Transport{DisableKeepAlives: true, TLSClientConfig: &tls.Config{Certificates: []tls.Certificate{cert}, InsecureSkipVerify: true}}
+		response, err := client.RoundTrip(testkit.Value(http.NewRequestWithContext(t.Context(), http.MethodGet, "https://"+one.peerAddress()+"/members", nil))(t))
+		if err != nil {
+			return false
+		}
+		response.Body.Close()
+		return response.StatusCode == http.StatusOK
+	}
+	if own, other := accepts(one), accepts(two); !own || other {
+		t.Errorf("the peer port accepts its own certificate: %t; the removed host's: %t", own, other)
+	}
+}
+
+func TestRecoveryIgnoresAConfiguredHostThatIsNoMember(t *testing.T) {
+	t.Parallel()
+	one, _ := newStaticPair(t)
+	reused, _ := newStaticPair(t)
+	wantExit(t, reused.recoverOffline(t), 0)
+	reused.start(t).awaitLine(t, "ready to serve client requests")
+	settings := regexp.MustCompile(`(?m)^initial-cluster = "`).ReplaceAllString(testkit.Read(t, one.file), "${0}reused=http://"+reused.peerAddress()+",")
+	testkit.Contains(t, settings, "reused=")
+	testkit.Must(t, os.WriteFile(one.file, []byte(settings), 0o600))
+	wantExit(t, one.recoverOffline(t), 0)
+}
+
+func TestRestoreThatMayReuseAClusterIDSaysToRestartPatroni(t *testing.T) {
+	t.Parallel()
+	one, _ := newPair(t)
+	restore := []string{"snapshot", "restore", one.snapshot(t), "--skip-hash-check"}
+	wantExit(t, command(t, nil, append(restore, "--initial-cluster-token=t", "--data-dir="+t.TempDir())...), 0, "restart Patroni")
 }

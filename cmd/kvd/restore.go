@@ -19,6 +19,7 @@ import (
 	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
 	"kvd/internal/backup/restore/putback"
+	"kvd/internal/backup/target"
 	"kvd/internal/daemon"
 	"kvd/internal/replica/bootstrap"
 	"kvd/internal/storage/offline"
@@ -78,7 +79,7 @@ func runRestore(t *tool, cmd *cobra.Command, f *restoreFlags, point *pointInTime
 		return cli.Failf(cli.ExitBadArgs, "restore requires exactly one argument, the URL of the backup")
 	}
 	from := args[0]
-	if _, is := snapshotFile(from); is && len(live.into) == 0 {
+	if _, is := t.snapshotFile(from); is && len(live.into) == 0 {
 		return cli.Failf(cli.ExitBadArgs, "%s is a file, but a continuous backup is a directory or a bucket; "+
 			"use \"kvd snapshot restore\" to create a member from a snapshot, or --into to put its keys back", from)
 	}
@@ -91,6 +92,7 @@ func runRestore(t *tool, cmd *cobra.Command, f *restoreFlags, point *pointInTime
 	}
 	ctx, stop := cli.InterruptContext()
 	defer stop()
+	ctx = t.reportingDelays(ctx)
 	switch {
 	case len(live.into) > 0:
 		return restoreKeys(ctx, t, from, point, live, o)
@@ -100,9 +102,15 @@ func runRestore(t *tool, cmd *cobra.Command, f *restoreFlags, point *pointInTime
 	return explainCancel(restoreMember(ctx, t, from, f, point, o))
 }
 
+// reportingDelays returns a context with which the reads of a backup say why they wait.
+func (t *tool) reportingDelays(ctx context.Context) context.Context {
+	return target.WithDelayReport(ctx, func(cause error) { fmt.Fprintf(t.errs, "Waiting for the backup: %v\n", cause) })
+}
+
 // snapshotFile returns the path that from refers to, and reports whether it is a regular file.
-func snapshotFile(from string) (path string, is bool) {
+func (t *tool) snapshotFile(from string) (path string, is bool) {
 	path = strings.TrimPrefix(from, "file://")
+	defer target.ReportIfHung(t.reportingDelays(context.Background()), path)()
 	info, err := os.Stat(path)
 	return path, err == nil && info.Mode().IsRegular()
 }

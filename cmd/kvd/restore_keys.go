@@ -97,7 +97,7 @@ func restoreKeys(ctx context.Context, t *tool, from string, point *pointInTimeFl
 	if _, err := point.goal(); err != nil {
 		return err
 	}
-	path, isFile := snapshotFile(from)
+	path, isFile := t.snapshotFile(from)
 	if isFile && cmp.Or(point.at, point.before, point.generation, point.keyFile) != "" {
 		return cli.Failf(cli.ExitBadArgs, "%s is a snapshot, which has no timestamps: --at, --before, --generation and "+
 			"--backup-key-file apply only to a continuous backup; use --revision to select an earlier point in time", from)

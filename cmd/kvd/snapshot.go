@@ -249,6 +249,10 @@ func reportRestored(t *tool, r *offline.Restore, outcome offline.Outcome, same s
 		fmt.Fprintf(t.errs, "The snapshot is at revision %d. Clients see revision %d, and all earlier revisions as "+
 			"compacted (--bump-revision=0 keeps the revision).\n", outcome.From, outcome.Revision)
 	}
+	if !outcome.Random { // The ID is that of the snapshot's cluster, or of an earlier restore.
+		fmt.Fprintln(t.errs, "The Raft term starts again, and clients may already know this cluster ID. Once the cluster runs, "+
+			"restart Patroni and any other client that remembers the term, or they may reject the members as stale.")
+	}
 	// Members are restored separately, so neither a clock nor a host's old data may change the default.
 	if t.terminal && r.Bump == defaultBump {
 		fmt.Fprintf(t.errs, "If the cluster has already been restored since this data was saved, open watches will miss events. "+

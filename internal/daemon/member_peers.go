@@ -48,7 +48,7 @@ func (m *memberRole) peerHandlers() peer.Handlers {
 		Renew:        m.api.RenewLocal,
 		TimeToLive:   m.api.TimeToLiveLocal,
 		Restarts:     m.restarts,
-		MemberStatus: memberStatusHandler(m.replica, m.opened.Log, m.config),
+		MemberStatus: memberStatusHandler(m.replica, m.opened.Log, m.opened.Store.InUse, m.config),
 		Side:         m.splitBrain.exchange,
 
 		TokensInUse: m.exportTokensInUse,

@@ -430,7 +430,7 @@ func TestOptionsOverriddenByTheDataCauseAWarning(t *testing.T) {
 	}
 	testkit.Must(t, first.stop(t))
 	again := h.start(t, 0)[0]
-	if !again.log.has(alone) {
+	if !again.log.has(alone) || !again.log.has("restore the snapshot again") {
 		t.Error("the start does not warn")
 	}
 	testkit.Value(again.dial(t).MemberAdd(t.Context(), h.urls[1:2]))(t)

@@ -46,9 +46,10 @@ func watchForceOption(ctx context.Context, c *config.Config, log *slog.Logger) {
 }
 
 // memberStatusHandler returns the handler that describes a member to "kvd cluster recover" and to its leader.
-func memberStatusHandler(r *replica.Replica, log *wal.Log, c *config.Config) func() peer.MemberStatus {
+func memberStatusHandler(r *replica.Replica, log *wal.Log, inUse func() int64, c *config.Config) func() peer.MemberStatus {
 	return func() peer.MemberStatus {
 		s := peer.MemberStatus{HasLeader: r.Status().Leader != 0, Backup: c.Backup.Targets, EncryptsBackup: c.Backup.KeyFile != ""}
+		s.BytesInUse = inUse()
 		s.Removed = r.View().Members.RemovedIDs()
 		// These calls fail only if a leader truncates the log between them. The position is then
 		// irrelevant, because the cluster has quorum.

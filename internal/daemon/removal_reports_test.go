@@ -243,6 +243,9 @@ func TestARecoveredMemberStopsLookingForItsFormerMembers(t *testing.T) {
 		})
 	}
 	wantFormer(2)
+	record := testkit.Value(h.paths(t, 2).ReadRecovery())(t)
+	record.Seen = record.Seen.AddDate(-1, 0, 0) // Time alone is no reason to stop.
+	testkit.Must(t, h.paths(t, 2).WriteRecovery(record))
 	forced := h.start(t, 2)[0]
 	h.wipe(t, 0)
 	h.run(t, 0, "--initial-cluster=m0="+h.urls[0]).ready(t) // an unrelated cluster
@@ -251,11 +254,9 @@ func TestARecoveredMemberStopsLookingForItsFormerMembers(t *testing.T) {
 	if strings.Contains(forced.log.String(), "split-brain") {
 		t.Error("an unrelated cluster was reported as a split brain")
 	}
-
-	record := testkit.Value(h.paths(t, 2).ReadRecovery())(t)
-	record.Seen = record.Seen.Add(-formerLifetime)
-	testkit.Must(t, h.paths(t, 2).WriteRecovery(record))
 	h.start(t, 2)
+	h.wipe(t, 1)
+	h.run(t, 1, "--initial-cluster=m1="+h.urls[1]).ready(t)
 	wantFormer(0)
 	if testkit.Value(h.paths(t, 2).ReadRecovery())(t).Seen.IsZero() {
 		t.Error("the record was deleted, so the member would trust the successors of its former members")

@@ -31,8 +31,6 @@ const (
 	sideTimeout  = 3 * time.Second
 	// revisionInterval is how often the notice is updated if only the revisions have changed.
 	revisionInterval = time.Minute
-	// formerLifetime is how long a recovered member looks for former members that show no quorum.
-	formerLifetime = 30 * 24 * time.Hour
 
 	splitBrainGuide = `"Split brain" in the disaster recovery guide`
 )
@@ -215,15 +213,8 @@ func (w *splitBrainWatch) exchangeWithFormer(ctx context.Context, own peer.Side)
 	client := peer.NewClient(peerClientOptions(w.config, w.formerTLS()))
 	defer client.Close()
 	gone := w.exchangeWith(ctx, client, own, r.Former)
-
-	// Seen is renewed only once a day, because that writes the record.
-	isRenewed := w.otherSide() != nil && time.Since(r.Seen) > 24*time.Hour
-	if isRenewed {
-		r.Seen = time.Now()
-	}
-	isExpired := time.Since(r.Seen) > formerLifetime
-	r.Former = slices.DeleteFunc(r.Former, func(m member.Member) bool { return isExpired || hasMember(gone, m.ID) })
-	if isRenewed || len(r.Former) < before {
+	r.Former = slices.DeleteFunc(r.Former, func(m member.Member) bool { return hasMember(gone, m.ID) })
+	if len(r.Former) < before {
 		w.warnIfRecordFailed(w.paths.WriteRecovery(*r))
 	}
 }

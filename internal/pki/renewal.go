@@ -14,6 +14,7 @@ import (
 	"time"
 	"unicode"
 
+	"kvd/internal/cluster/quorum"
 	"kvd/internal/state/member"
 )
 
@@ -113,7 +114,9 @@ func (r *Renewal) pass(ctx context.Context) error {
 		missing = []string{"cannot confirm the current membership: " + err.Error()}
 		err = nil
 	} else if before, missing, err = r.replicateKeys(ctx, all); err == nil {
-		missing = append(r.checkMembers(ctx, all), missing...)
+		outdated, current := r.checkMembers(ctx, all)
+		missing = append(outdated, missing...)
+		noQuorum = len(member.Voters(current)) < quorum.Size(len(member.Voters(all)))
 	}
 	if err = cmp.Or(ctx.Err(), err); err != nil {
 		return err
@@ -133,8 +136,8 @@ func (r *Renewal) pass(ctx context.Context) error {
 	return r.CA.advance(before, delay{waiting, noQuorum}, func() usage { return r.usage(ctx, all, before) }, r.Logger)
 }
 
-// checkMembers checks every member and returns one message for each that is not up to date.
-func (r *Renewal) checkMembers(ctx context.Context, all []member.Member) (missing []string) {
+// checkMembers checks every member. It returns one message for each that is not up to date, and those that are.
+func (r *Renewal) checkMembers(ctx context.Context, all []member.Member) (missing []string, current []member.Member) {
 	for _, m := range all {
 		if !m.Started() {
 			missing = append(missing, fmt.Sprintf("member %s has not started; start it or remove it", m.ID))
@@ -153,9 +156,11 @@ func (r *Renewal) checkMembers(ctx context.Context, all []member.Member) (missin
 		r.logOnce(m, err)
 		if err != nil {
 			missing = append(missing, fmt.Sprintf("member %s: %v", m.Name, err))
+		} else {
+			current = append(current, m)
 		}
 	}
-	return missing
+	return missing, current
 }
 
 // withSources returns self with the source addresses of its outgoing connections added to its URLs,

@@ -133,7 +133,7 @@ func (c *caCert) crossSignBy(before caCert) (err error) {
 // delay says what a pass of Renewal could not complete. It is zero after a complete pass.
 type delay struct {
 	reason   string
-	noQuorum bool // the pass has updated no member
+	noQuorum bool // the members that are up to date after the pass are no quorum
 }
 
 // advance takes the next rotation step after a pass of Renewal. Its arguments are the keys that the
@@ -281,13 +281,14 @@ func (a *CA) dropExpiringCrossSignature() error {
 // ForceStep takes the next rotation step without waiting. The last step cuts off members that were
 // unreachable and clients that have old certificates.
 //
-// It does nothing without a quorum. No member would receive the step, so the signer would end up
-// with a CA that no member trusts, and without the key of the one that they do.
+// It does nothing unless a quorum has installed the previous step. The signer would otherwise end up
+// with a CA that too few members trust, and without the key of the one that they do.
 func (a *CA) ForceStep() error {
 	a.mu.Lock()
 	step, waiting := a.keys.step, a.waiting
+	awaitsPass := waiting.reason == "" && a.confirmed != a.keys && len(a.keys.members) > 1
 	a.mu.Unlock()
-	if step != Migrating && waiting.noQuorum {
+	if step != Migrating && (waiting.noQuorum || awaitsPass) {
 		return nil
 	}
 	switch step {

@@ -569,3 +569,21 @@ func TestRotateDoesOnlyWhatItHasShown(t *testing.T) {
 		}
 	})
 }
+
+func TestStepIsNotForcedUntilAQuorumHasThePreviousOne(t *testing.T) {
+	f := newFleet(t)
+	a := f.open()
+	f.passes(a, 1)
+	testkit.Value(a.Rotate())(t)
+	for _, c := range []struct {
+		away []string
+		want Step
+	}{{[]string{"two", "three"}, TrustNew}, {[]string{"two"}, SignNew}, {[]string{"two", "three"}, SignNew}, {[]string{"two"}, Idle}} {
+		f.cutOff(c.away...)
+		f.passes(a, 1)
+		testkit.Must(t, a.ForceStep())
+		if got := a.current().step; got != c.want {
+			t.Fatalf("without %q, the step is %q, want %q", c.away, got, c.want)
+		}
+	}
+}

@@ -157,7 +157,8 @@ func (r *Renewal) chooseSigners(k *keys, all []member.Member, seen map[member.ID
 		}
 		return chosen
 	}
-	lacking := wantedSigners(all) - len(chosen)
+	// Both voters of a pair get the keys, because a pair is often a member on its way to another host.
+	lacking := max(wantedSigners(all), min(len(member.Voters(all)), 2)) - len(chosen)
 	now := r.CA.now()
 	if away == 0 || r.allReachableAt.IsZero() {
 		r.allReachableAt = now

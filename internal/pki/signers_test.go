@@ -106,7 +106,7 @@ func TestEveryQuorumIncludesASigner(t *testing.T) {
 	f := newFleet(t, "four", "five")
 	f.restart()
 	all := f.all
-	for voters, want := range []string{"one", "one", "one two", "one two", "one two three"} {
+	for voters, want := range []string{"one", "one two", "one two", "one two", "one two three"} {
 		f.all = slices.Clone(all)
 		for i := voters + 1; i < len(all); i++ {
 			f.all[i].Learner = true

@@ -101,6 +101,15 @@ func hostsIn(cert *x509.Certificate) []string {
 	return hosts
 }
 
+// MemberIn is like MemberOf for a certificate in PEM. It returns 0 for any other text.
+func MemberIn(text []byte) member.ID {
+	cert, err := parseCertificate(text)
+	if err != nil {
+		return 0
+	}
+	return MemberOf(cert)
+}
+
 // MemberOf returns the member ID in a certificate, or 0 if it has none.
 func MemberOf(cert *x509.Certificate) member.ID {
 	if !strings.HasPrefix(cert.Subject.CommonName, memberPrefix) {

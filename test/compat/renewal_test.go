@@ -124,6 +124,7 @@ func TestRenewalFindsASignerAndLearnsTheEndpoints(t *testing.T) {
 	t.Parallel()
 	first, second := oracle.NewHost(t, "one"), oracle.NewHost(t, "two")
 	token := regexp.MustCompile(`kvd1-\S+`).FindString(first.CreateCluster())
+	first.MustKvctl("cluster", "authority", "--signers=one")
 	app := issueInto(t, first, "app", "--renewable")
 	second.JoinCluster(token)
 

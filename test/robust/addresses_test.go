@@ -253,7 +253,7 @@ func formClusterOn(t *testing.T, n *oracle.Network, names ...string) (hosts []*m
 		hosts = append(hosts, h)
 	}
 	formCluster(t, hosts...)
-	awaitSigners(t, hosts, (len(hosts)+1)/2)
+	awaitSigners(t, hosts, max((len(hosts)+1)/2, min(len(hosts), 2)))
 	return hosts
 }
 
@@ -394,6 +394,8 @@ func TestACloneGetsNoCertificateAfterARestart(t *testing.T) {
 	t.Parallel()
 	n := oracle.NewNetworkOf(t, 3)
 	hosts := formClusterOn(t, n, "one", "two")
+	hosts[0].MustKvctl("cluster", "authority", "--signers=one") // A clone of a signer needs no other member for a certificate.
+	awaitSigners(t, hosts, 1)
 	original := hosts[1]
 	original.awaitFile("member/kvd/peer-urls.json", original.IP)
 	original.Kill()

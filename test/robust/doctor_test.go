@@ -38,7 +38,9 @@ func TestDoctorReportsTwoDisconnectedMembers(t *testing.T) {
 
 func TestRemovingTheLastSignerWarns(t *testing.T) {
 	t.Parallel()
-	hosts := formCluster(t, newManaged(t, "one"), newManaged(t, "two")) // the keys go to another host from the third on
+	hosts := formCluster(t, newManaged(t, "one"), newManaged(t, "two"))
+	hosts[0].MustKvctl("cluster", "authority", "--signers=one")
+	awaitSigners(t, hosts, 1)
 	if said := hosts[1].MustKvctl("status"); !strings.Contains(said, "can sign certificates: one\n") {
 		t.Error(said)
 	}

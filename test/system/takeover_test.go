@@ -231,6 +231,12 @@ func TestTakeoverOfAnIdleClusterSurvivesAReinstallation(t *testing.T) {
 			h.expectKvd()
 		}
 	})
+	c.step("a stopped member's quota must fit the data of the running ones", func() {
+		one.run("systemctl stop kvd && echo ETCD_QUOTA_BACKEND_BYTES=1000000 >>/etc/default/etcd")
+		c.hostGroup[1].run("head -c 1200000 /dev/zero | " + etcdctl + "put large")
+		one.waitFor("kvd takeover --rollback --dry-run || true", "once this member has caught up")
+		one.run("sed -i /^ETCD_QUOTA/d /etc/default/etcd && systemctl start kvd")
+	})
 	c.step("the rollback requires etcd's old settings", func() {
 		one.run("apt-get purge -y etcd-server && apt-get install -y /etcd/etcd-server_*.deb")
 		one.write("/etc/systemd/system/etcd.service.d/new.conf", "[Service]\nEnvironment=ETCD_DATA_DIR=/var/lib/etcd/new\n")

@@ -8,7 +8,6 @@ import (
 
 	"kvd/internal/backup"
 	"kvd/internal/backup/target"
-	"kvd/internal/client/apiclient"
 	"kvd/internal/config"
 	"kvd/internal/pki"
 	"kvd/internal/state/member"
@@ -66,15 +65,16 @@ func checkAdoptable(ctx context.Context, own, theirs []string, cluster member.Cl
 
 // ownerOfTarget returns the ID of the cluster whose backup is in a target, or "" if that is unknown.
 func ownerOfTarget(ctx context.Context, url string) string {
-	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout)
-	defer cancel()
 	at, err := target.Parse(url)
 	if err != nil {
 		return ""
 	}
 	// Ignore an error, because this command may lack the credentials that the service has.
-	id, _ := backup.ReadIdentity(ctx, at)
-	return id.Cluster
+	owner, _ := askTarget(ctx, func(ctx context.Context) string {
+		id, _ := backup.ReadIdentity(ctx, at)
+		return id.Cluster
+	})
+	return owner
 }
 
 // warnOfMissingBackup warns if this host has backup targets and the cluster has none, or the

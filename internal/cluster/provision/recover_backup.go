@@ -96,19 +96,31 @@ func newerTarget(source string, targets []string) string {
 	return ""
 }
 
-// mayHoldBackup returns false if a target is known to be empty, as after an interrupted restore.
-func mayHoldBackup(ctx context.Context, url string) bool {
+// askTarget runs a request to a backup target that the command can do without. It returns the zero value and an
+// error if the target's file system hangs.
+func askTarget[T any](ctx context.Context, request func(context.Context) T) (T, error) {
 	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout)
 	defer cancel()
-	_, err := backup.Open(ctx, url, nil)
-	return !errors.Is(err, backup.ErrNoBackup)
+	return target.AbandonIfHung(ctx, time.Second, func() T { return request(ctx) })
+}
+
+// mayHoldBackup returns false if a target is known to be empty, as after an interrupted restore.
+func mayHoldBackup(ctx context.Context, url string) bool {
+	isEmpty, _ := askTarget(ctx, func(ctx context.Context) bool {
+		_, err := backup.Open(ctx, url, nil)
+		return errors.Is(err, backup.ErrNoBackup)
+	})
+	return !isEmpty
 }
 
 // canHaveSibling reports whether a target can get a sibling on the same storage.
 func canHaveSibling(text string) bool {
 	if dir := directoryOf(text); dir != "" {
-		denied := unix.Access(filepath.Dir(dir), unix.W_OK)
-		return !datadir.IsMountPoint(dir) && (denied == nil || errors.Is(denied, fs.ErrNotExist))
+		can, _ := askTarget(context.Background(), func(context.Context) bool {
+			denied := unix.Access(filepath.Dir(dir), unix.W_OK)
+			return !datadir.IsMountPoint(dir) && (denied == nil || errors.Is(denied, fs.ErrNotExist))
+		})
+		return can
 	}
 	return strings.Count(text, "/") > 2 // Otherwise it is a whole bucket.
 }
@@ -147,7 +159,11 @@ func (m backupMove) prepare(ctx context.Context, s setup) error {
 		return errors.Join(problems...)
 	}
 	for i, to := range m.to {
-		if err := makeBackupDir(ctx, s.service, directoryOf(to), directoryOf(m.from[i])); err != nil {
+		// Storage that hangs is treated like storage that is not mounted.
+		err, _ := askTarget(ctx, func(ctx context.Context) error {
+			return makeBackupDir(ctx, s.service, directoryOf(to), directoryOf(m.from[i]))
+		})
+		if err != nil {
 			return fmt.Errorf("create the new backup directory: %w", err)
 		}
 	}

@@ -14,12 +14,13 @@ import (
 	"kvd/internal/backup"
 	"kvd/internal/backup/target"
 	"kvd/internal/base/clock"
-	"kvd/internal/client/apiclient"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
+	"kvd/internal/replica/bootstrap"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/offline"
+	"kvd/internal/storage/vfs"
 )
 
 // This file checks that a backup has its cluster's latest writes, if the user expects that, and that the
@@ -75,8 +76,14 @@ func (b backupEnd) hasGrownSince(before backupEnd, l localState) bool {
 }
 
 func readBackupEnd(ctx context.Context, url, keyFile, cluster string) backupEnd {
-	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout)
-	defer cancel()
+	b, err := askTarget(ctx, func(ctx context.Context) backupEnd { return listBackupEnd(ctx, url, keyFile, cluster) })
+	if err != nil {
+		return backupEnd{url: url, cluster: cluster, err: err}
+	}
+	return b
+}
+
+func listBackupEnd(ctx context.Context, url, keyFile, cluster string) backupEnd {
 	history, err := backup.OpenWithKeyFile(ctx, url, keyFile)
 	b := backupEnd{url: url, cluster: cluster, err: err}
 	if err != nil || history.Cluster != cluster || len(history.Generations) == 0 {
@@ -282,6 +289,18 @@ func (r *restoration) localRevision(ctx context.Context, l localState) int64 {
 	}
 	stored, _ := offline.ContentsOf(ctx, filepath.Join(r.data.layout.Paths().Member, "snap", "db"), r.source.Files) // zero on error
 	return stored.Revision
+}
+
+// highestRevision returns the highest revision that this host is known to have served. It includes
+// the data that was set aside, for example by an interrupted run. An unreadable database counts as
+// empty.
+func (r *restoration) highestRevision(ctx context.Context) (highest int64) {
+	aside, _ := vfs.Glob(filepath.Join(r.data.path, bootstrap.AsidePrefix+"*")) // empty on error
+	for _, dir := range append(aside, r.data.layout.Paths().Member) {
+		old, _ := offline.ContentsOf(ctx, filepath.Join(dir, "snap", "db"), r.source.Files)
+		highest = max(highest, old.Revision)
+	}
+	return highest
 }
 
 // showSource says what is being restored, and names the backups of later restores.

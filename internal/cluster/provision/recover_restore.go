@@ -330,16 +330,20 @@ func (r *restoration) stopOldCluster(ctx context.Context) error {
 	return r.stopMember(ctx)
 }
 
-// highestRevision returns the highest revision that this host is known to have served. It includes
-// the data that was set aside, for example by an interrupted run. An unreadable database counts as
-// empty.
-func (r *restoration) highestRevision(ctx context.Context) (highest int64) {
-	aside, _ := vfs.Glob(filepath.Join(r.data.path, bootstrap.AsidePrefix+"*")) // empty on error
-	for _, dir := range append(aside, r.data.layout.Paths().Member) {
-		old, _ := offline.ContentsOf(ctx, filepath.Join(dir, "snap", "db"), r.source.Files)
-		highest = max(highest, old.Revision)
+// formerMembers returns the members that the restored cluster records as removed.
+func (r *restoration) formerMembers(source offline.Contents) []member.ID {
+	// With a new CA, the old hosts can recognize the new cluster as the successor of theirs only by
+	// finding their own IDs among its removed members.
+	if r.createsCA() {
+		return survey.MembersOf(source.Members).IDs()
 	}
-	return highest
+	certificate, _ := os.ReadFile(r.config.PeerTLS.CertFile) // A new host has none.
+	own := pki.MemberIn(certificate)
+	if hasBuiltinCA := own != 0 || r.data.has(pki.KeysFile); !hasBuiltinCA {
+		return nil
+	}
+	// The certificates of removed hosts stay rejected, unless the operator restores on such a host.
+	return slices.DeleteFunc(slices.Clone(source.Removed), func(id member.ID) bool { return id == own })
 }
 
 // replace puts the restored member in place of the old one. The cluster settings are written first, so
@@ -348,14 +352,7 @@ func (r *restoration) highestRevision(ctx context.Context) (highest int64) {
 // restore. Putting the member in place comes last, so that a restored member always has both its
 // backup target and its restoredFile.
 func (r *restoration) replace(ctx context.Context, path string, contents offline.Contents) error {
-	var former []member.ID
-	// With a new CA, the old hosts can recognize the new cluster as the successor of theirs only by
-	// finding their own IDs among its removed members.
-	if r.createsCA() {
-		for _, m := range contents.Members {
-			former = append(former, m.ID)
-		}
-	}
+	former := r.formerMembers(contents)
 	if err := r.writeSettings(ctx); err != nil {
 		return err
 	}

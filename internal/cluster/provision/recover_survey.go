@@ -69,7 +69,10 @@ type recoveryFacts struct {
 // observe surveys the members that this host knows, and the given ones.
 func (r *recovery) observe(ctx context.Context, l localState, more []member.Member) recoveryFacts {
 	f := recoveryFacts{local: l, unit: r.service.unit, howToJoin: r.joinAdvice(l), dataDir: r.data.path}
-	f.others = r.surveyOthers(ctx, l, slices.Concat(r.configuredMembers(), more))
+	if len(l.members) == 0 { // initial-cluster may list hosts that have left, and now belong to other clusters.
+		more = slices.Concat(r.configuredMembers(), more)
+	}
+	f.others = r.surveyOthers(ctx, l, more)
 	if len(f.others.Live()) > 0 && !f.others.Any(survey.Member.IsUnknown) {
 		return f
 	}

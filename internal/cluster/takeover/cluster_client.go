@@ -111,6 +111,18 @@ func (cc *clusterClient) versionsOf(ctx context.Context, m member.Member) (v pee
 	return v, err
 }
 
+// bytesInUse returns the size of the largest data that a member reports, or 0 if none does.
+func (cc *clusterClient) bytesInUse(ctx context.Context) (largest int64) {
+	for _, m := range cc.members {
+		_ = firstSuccess(ctx, m.PeerURLs, func(ctx context.Context, url string) error { // The member may be down, or run etcd.
+			status, err := cc.peers.MemberStatus(ctx, url)
+			largest = max(largest, status.BytesInUse)
+			return err
+		})
+	}
+	return largest
+}
+
 // position returns the local member's index in the member list, or -1 if it is not listed.
 func (cc *clusterClient) position() int {
 	return slices.IndexFunc(cc.members, func(m member.Member) bool { return m.ID == cc.self })

@@ -40,8 +40,10 @@ type rollbackFacts struct {
 	clusterVersion member.Version
 	// databaseBytes includes free pages. It is 0 if etcd continues on the data that it has left.
 	databaseBytes int64
-	snapshot      string
-	snapshotTime  time.Time
+	// clusterBytes is the size of the running members' data, which a stopped member receives when it catches up.
+	clusterBytes int64
+	snapshot     string
+	snapshotTime time.Time
 	// isOnOtherMount is true if the administrator has to move the data to etcd's directory.
 	isOnOtherMount bool
 	// problems are the probes that have failed.
@@ -130,6 +132,7 @@ func (f *rollbackFacts) observeMember(ctx context.Context, c command) error {
 		err = f.observeRunning(ctx, c, cc)
 	case r.KvdStarted:
 		err = f.observeStopped()
+		f.clusterBytes = cc.bytesInUse(ctx)
 	}
 	f.members = cc.members
 	for _, v := range cc.versions(ctx) {
@@ -193,13 +196,20 @@ func decideRollback(f rollbackFacts) (rollbackPlan, error) {
 			`if a downgrade is in progress, wait for it, or see "Migrate back to etcd" in the guide "Migrating from etcd"`,
 			line.Major, line.Minor, f.etcdVersion)
 	}
-	if err := checkQuota(f.databaseBytes, editedQuota(f.etcd.Store.QuotaBytes, f.etcdFiles)); err != nil {
+	quota := editedQuota(f.etcd.Store.QuotaBytes, f.etcdFiles)
+	if err := checkQuota(f.clusterBytes, quota); err != nil {
+		reject("once this member has caught up, %w; "+
+			"set quota-backend-bytes to a larger number in etcd's unit or a file that the unit names", err)
+	} else if err := checkQuota(f.databaseBytes, quota); err != nil {
 		reject("%w; set quota-backend-bytes to a larger number in etcd's unit or a file that the unit names, "+
 			"or release the free pages with %s", err, map[rollbackMethod]string{
 			whileServing:  `"kvctl defrag" on this member`,
 			withoutQuorum: `"kvd defrag --data-dir=` + f.kvd.Member.DataDir + `"`,
 			fromSnapshot:  `"kvctl defrag" and save the snapshot again`,
 		}[f.method])
+	}
+	if f.method == withoutQuorum && f.clusterBytes == 0 && len(f.members) > 1 && quota > 0 && quota < f.kvd.Store.QuotaBytes {
+		p.lines = append(p.lines, "Warning: etcd's quota is below kvd's, and no member has reported the size of the cluster's data.")
 	}
 	if f.isOnOtherMount {
 		const manual = "the data is no longer on the same mount as etcd's directory, so the command will exit and ask you to move it"

@@ -47,6 +47,7 @@ func TestRollbackRequiresThatEtcdCanRunTheMemberNow(t *testing.T) {
 		{nil, ""},
 		{changes{full}, "kvctl defrag"},
 		{changes{full, stopped}, "kvd defrag"},
+		{changes{stopped, func(f *rollbackFacts) { f.clusterBytes = 20e6 }}, "once this member has caught up"},
 		{changes{full, edited("env", "A=1\n", "A=1\nETCD_QUOTA_BACKEND_BYTES=\"32000000\"\n")}, ""},
 		{changes{full, edited("env", "# quota-backend-bytes: 0\na: 1", "quota-backend-bytes: -1\na: 1")}, ""},
 		{changes{full, edited("env", "etcd --a", "etcd \\\n  --quota-backend-bytes 32000000 --a")}, ""},

@@ -143,7 +143,8 @@ func CheckFromOutside(c *config.Config) error {
 
 // CopyRemedy says how to bring the data to another place. After a move, a reboot or a socket could start
 // the service on the emptied directory, which looks like a wipe.
-const CopyRemedy = "stop kvd, copy its data there with 'cp -a' in place of any older copy, and configure kvd to use the copy; " +
+const CopyRemedy = "mask and stop kvd ('Keep kvd stopped' in the systemd guide), " +
+	"copy its data there with 'cp -a' in place of any older copy, configure kvd to use the copy, and unmask it; " +
 	"keep the original until this command has succeeded"
 
 // CheckLatest returns an error unless c leads to the data that the service whose record is in dir has

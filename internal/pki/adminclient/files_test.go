@@ -44,3 +44,12 @@ func TestSignerThatIgnoresRenewabilityChangesNoFile(t *testing.T) {
 		t.Errorf("got the error %v; the file exists: %t", err, dir.has("ann.crt"))
 	}
 }
+
+func TestAnyListedClientCausesAQuestionOnlyAtATerminal(t *testing.T) {
+	f := rotationFacts{state: Rotation{Step: "replacing"}, cutOff: Dependents{Clients: []Use{{User: "job", Idle: time.Second}}}}
+	for _, interactive := range []bool{false, true} {
+		if asks := (RotateOptions{Force: true, Interactive: interactive}).decide(f).Ask; asks != interactive {
+			t.Errorf("interactive %t: asks %t", interactive, asks)
+		}
+	}
+}

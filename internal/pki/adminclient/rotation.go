@@ -174,15 +174,15 @@ func (c Client) dependentsOfOlderMember(r Rotation) (d Dependents, unlisted bool
 }
 
 // decide determines whether the command must ask. A script may run on a terminal too, so a plan that cuts off no client
-// never asks. A lockout, which a restart of the client would not end, always does. A client that is still connected with a
-// replaced certificate may reload its files or be an attacker, so it causes a question only at a terminal.
+// never asks. A lockout, which a restart of the client would not end, always does. Any other listed client
+// may reload its files or be an attacker, so it causes a question only at a terminal.
 func (o RotateOptions) decide(f rotationFacts) RotationPlan {
 	d := f.cutOff
 	starts := !f.state.InProgress()
 	voidsAll := starts && len(d.Users)+len(d.Clients) > 0
 	locksOut := slices.ContainsFunc(d.Clients, func(c Use) bool { return slices.Contains(d.Users, c.User) })
 	mayLockOut := f.unlisted || len(d.Users) > 0 && len(d.Unknown) > 0
-	concernsOperator := o.Interactive && slices.ContainsFunc(d.Clients, func(c Use) bool { return c.Idle == 0 })
+	concernsOperator := o.Interactive && len(d.Clients) > 0
 	return RotationPlan{State: f.state, CutOff: d, Ask: voidsAll || locksOut || mayLockOut || concernsOperator}
 }
 

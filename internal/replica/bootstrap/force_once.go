@@ -38,7 +38,7 @@ const (
 type Recovery struct {
 	Former []member.Member `json:"former-members"`
 	Time   time.Time       `json:"time,omitzero"` // when the first of them was removed; kvd 1.12 omits it
-	Seen   time.Time       `json:"seen"`          // when they were removed, or were last found to have quorum
+	Seen   time.Time       `json:"seen"`          // when the last of them was removed; only kvd up to 1.13 reads it
 	// With the built-in CA, these are the member's peer certificate chain and its trusted CAs at the
 	// time of the recovery. The former members accept no certificate from a new CA.
 	Certificate [][]byte `json:"certificate,omitempty"`

@@ -148,10 +148,10 @@ func (m *Member) checkLogMatchesStore(ctx context.Context, o *Options) error {
 		return o.Paths().divergedError(fmt.Errorf("the database was restored and has not run since, "+
 			"but the WAL starts after entry %d", start.Index))
 	case at.Index < start.Index:
-		return fmt.Errorf("%w: the WAL in %s starts after entry %d, the database %s ends at %d, "+
-			"and the leader's snapshot %s is missing, so the entries in between are lost; "+
-			"put back the newer database or the snapshot, "+
-			"or remove this member from its cluster and add it again with an empty directory",
+		return fmt.Errorf("%w: the replay of the WAL in %s starts after entry %d, the database %s ends at %d, "+
+			"and the leader's snapshot %s is missing; put back the newer database or the snapshot, "+
+			"or, if the other members have quorum, replace this one (kvd member rejoin); otherwise keep the WAL, "+
+			`which may still have the entries in between (kvd wal dump), and see "Data corruption without a quorum" in the manual`,
 			ErrInconsistent, o.Paths().Log, start.Index, o.Paths().Database, at.Index, o.Paths().ReceivedSnapshot(start.Index))
 	case at.Index > last:
 		return fmt.Errorf("%w: the database %s contains entries up to %d, but the WAL in %s ends at %d: "+

@@ -49,8 +49,9 @@ func (o *Options) hasMoved(self member.Member) bool {
 func (o *Options) singleMemberWarning() string {
 	return fmt.Sprintf("initial-cluster is ignored: it lists %d members, "+
 		"but this member has already bootstrapped a single-member cluster; "+
-		"to bootstrap the listed cluster, stop the members, move %s away on each host and start them again; "+
-		"to keep this member's data, do so on the other hosts only, and add them (kvctl member add)",
+		"if it was restored, restore the snapshot again on each host with --name, --initial-cluster and --initial-advertise-peer-urls; "+
+		"to keep this member's current data, stop the other members, move %s away on their hosts, and add them (kvctl member add); "+
+		"moving it away on all hosts bootstraps the listed cluster without any data",
 		len(o.Cluster), o.Paths().Member)
 }
 

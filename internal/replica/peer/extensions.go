@@ -125,6 +125,8 @@ type MemberStatus struct {
 	Backup    []string    `json:"backup,omitempty"`  // the member's backup targets
 	// EncryptsBackup is true if the member has the option backup-key-file.
 	EncryptsBackup bool `json:"encrypts-backup,omitempty"`
+	// BytesInUse is the size of the member's database without its free pages. kvd up to 1.13 omits it.
+	BytesInUse int64 `json:"bytes-in-use,omitempty"`
 }
 
 func (q *queries) memberStatus(w http.ResponseWriter, r *http.Request) {

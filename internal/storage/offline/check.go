@@ -172,7 +172,8 @@ func (c *checker) checkWALMatchesDatabase(paths bootstrap.Paths) {
 			return
 		}
 		c.add(SeverityError, paths.Database, "put the newer database back; otherwise "+remedyReplace,
-			"it ends at entry %d, but the WAL starts after entry %d: the entries in between are lost", at.Index, h.Start.Index)
+			"it ends at entry %d, but the replay of the WAL starts after entry %d; "+
+				`"kvd wal dump" shows whether the WAL still has the entries in between`, at.Index, h.Start.Index)
 	case at.Index > h.Last:
 		c.add(SeverityError, paths.Log, "if the power failed while etcd was running here, start etcd once more; "+
 			"otherwise put the complete WAL back; failing that, "+remedyReplace,

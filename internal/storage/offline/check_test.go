@@ -103,7 +103,7 @@ func TestCheckDetectsGapBetweenWALAndDatabase(t *testing.T) {
 	check(SeverityError, "does not belong to the same member")
 	testkit.Must(t, os.WriteFile(db, good, 0o600))
 	put(store.CopyOptions{ConsistentIndex: store.ConsistentIndex{Index: 0}, SkipRows: []store.Bucket{store.Key}})
-	check(SeverityError, "the entries in between are lost")
+	check(SeverityError, "whether the WAL still has the entries in between")
 	testkit.Must(t, os.Remove(db))
 	check(SeverityError, "it is missing")
 	testkit.Must(t, os.WriteFile(db, good, 0o600))

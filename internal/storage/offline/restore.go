@@ -157,6 +157,7 @@ func (r *Restore) needsRandomToken(reader store.Reader) bool {
 type Contents struct {
 	Revision int64
 	Members  []member.Member
+	Removed  []member.ID
 	Alarms   []*pb.AlarmMember
 }
 
@@ -181,7 +182,7 @@ func ContentsOf(ctx context.Context, path string, o Options) (c Contents, err er
 	if err != nil {
 		return c, fmt.Errorf("%s: %w", path, err)
 	}
-	c = Contents{Revision: mvcc.LastRevision(reader), Members: members.Members()}
+	c = Contents{Revision: mvcc.LastRevision(reader), Members: members.Members(), Removed: members.View().RemovedIDs()}
 	reader.Scan(store.Alarm, nil, nil, func(key, _ []byte) bool {
 		if a := new(pb.AlarmMember); proto.Unmarshal(key, a) == nil {
 			c.Alarms = append(c.Alarms, a)

@@ -253,3 +253,17 @@ func TestMovedMemberWithoutQuorumReportsRemedy(t *testing.T) {
 		t.Errorf("beside etcd: %+v", d)
 	}
 }
+
+func TestRestoredMemberReplacesTheDefaultURL(t *testing.T) {
+	const registered = "http://localhost:2380"
+	o := moved()
+	o.Members = []member.Member{{ID: 1, PeerURLs: []string{registered}}}
+	o.DialedAt, o.Settled, o.Responses = nil, nil, []Response{response(registered, 1, 10)}
+	if d := Decide(o); d.Publish != nil {
+		t.Errorf("a URL that does not reach the member is published: %+v", d)
+	}
+	o.Responses = append(o.Responses, response(new1, 1, 10))
+	if d := Decide(o); !slices.Equal(d.Publish, o.Configured) {
+		t.Errorf("the configured URL is not published: %+v", d)
+	}
+}

@@ -24,9 +24,14 @@ const (
 	SearchTime = 30 * time.Second
 )
 
+// defaultURL is what a restore registers unless it is given a peer URL. No other host can use it.
+const defaultURL = "http://localhost:2380"
+
 // decideOwnURLs decides whether this member publishes its configured URLs.
 func (o Observations) decideOwnURLs(d *Decision) {
 	self, known := o.self()
+	hasDefaultURL := len(o.Members) == 1 && slices.Equal(self.PeerURLs, []string{defaultURL}) &&
+		!slices.ContainsFunc(o.Configured, loopback)
 	switch {
 	case !known || !o.Unsettled():
 	case !o.Moved():
@@ -44,6 +49,9 @@ func (o Observations) decideOwnURLs(d *Decision) {
 		} else {
 			d.Publish = o.Configured
 		}
+	case hasDefaultURL && o.reachedAt(o.Configured):
+		d.Publish = o.Configured
+	case hasDefaultURL && o.Quorum < LongGrace: // The next round may reach it.
 	case o.reachedAt(self.PeerURLs) || slices.Contains(o.DialedAt, ""), o.Settled == nil && len(o.Members) == 1:
 		d.Settle = true
 	default:
