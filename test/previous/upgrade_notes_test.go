@@ -30,6 +30,18 @@ type upgradeNote struct {
 func upgradeNotes() []upgradeNote {
 	return []upgradeNote{
 		{
+			begins: "Coordinated restarts wait while new connections", release: "1.12.0", script: stopBehindAFirewall,
+			wrong: "permits the stop", right: "denies the stop",
+		},
+		{
+			begins: "Both voters of a pair", release: "1.12.0", script: moveASingleMember,
+			wrong: "the keys are lost", right: "the new host signs",
+		},
+		{
+			begins: "A running member keeps its peer CA file", release: "1.12.0", script: overwriteTheCAFile,
+			wrong: "no leader", right: "accepts writes",
+		},
+		{
 			begins: "The commands that use the local socket", release: "1.12.0", script: revokeInAnotherCluster,
 			wrong: "Revoked", right: "belongs to cluster",
 		},
@@ -128,16 +140,38 @@ func renewFromAnotherCA(t *testing.T, kvd, _ oracle.Binary) string {
 	})
 }
 
-// renew gives one of two members a peer certificate that has a defect, and then restarts the other member, so that
-// they need new connections.
-func renew(t *testing.T, kvd oracle.Binary, defect string, issue func(ca *testkit.CA, name string)) (result string) {
+func startPairWithPeerTLS(t *testing.T, kvd oracle.Binary) (*oracle.Cluster, *testkit.CA) {
 	ca := testkit.NewCA(t)
-	c := oracle.StartCluster(t, []oracle.Binary{kvd}, oracle.ClusterOptions{Size: 2, Member: func(_ int, o *oracle.Options) {
+	return oracle.StartCluster(t, []oracle.Binary{kvd}, oracle.ClusterOptions{Size: 2, Member: func(_ int, o *oracle.Options) {
 		cert := ca.Issue(o.Name)
 		o.PeerURL = strings.Replace(o.PeerURL, "http:", "https:", 1)
 		o.Args = append(o.Args, "--peer-client-cert-auth", "--peer-trusted-ca-file="+ca.CertFile,
 			"--peer-cert-file="+cert.CertFile, "--peer-key-file="+cert.KeyFile)
-	}})
+	}}), ca
+}
+
+// overwriteTheCAFile gives all members a CA that has issued none of their certificates.
+func overwriteTheCAFile(t *testing.T, kvd, kvctl oracle.Binary) (result string) {
+	c, ca := startPairWithPeerTLS(t, kvd)
+	testkit.Must(t, os.Rename(testkit.NewCA(t).CertFile, ca.CertFile))
+	m := c.Members[0]
+	testkit.Eventually(t, "the member rejects the file or loses its leader", func() bool {
+		if strings.Contains(m.Log(), "the previous ones remain in use") {
+			_, err := kvctl.Run(t, "--endpoints="+m.ClientURL, "put", "key", "value")
+			result = "accepts writes"
+			return err == nil
+		}
+		status, err := c.Status(t.Context(), 0)
+		result = "no leader"
+		return err == nil && status.Leader == 0 && strings.Contains(m.Log(), "files of peer TLS are in service")
+	})
+	return result
+}
+
+// renew gives one of two members a peer certificate that has a defect, and then restarts the other member, so that
+// they need new connections.
+func renew(t *testing.T, kvd oracle.Binary, defect string, issue func(ca *testkit.CA, name string)) (result string) {
+	c, ca := startPairWithPeerTLS(t, kvd)
 	renewed, other := c.Members[0], c.Members[1]
 	issue(ca, renewed.Name)
 	testkit.Must(t, renewed.Signal(syscall.SIGHUP))
@@ -296,4 +330,40 @@ func revokeInAnotherCluster(t *testing.T, _, kvctl oracle.Binary) string {
 	}
 	output, _ := run("127.0.0.1:"+staging.ClientPort, "revoke", "app")
 	return regexp.MustCompile("Revoked|belongs to cluster").FindString(output)
+}
+
+func stopBehindAFirewall(t *testing.T, kvd, kvctl oracle.Binary) string {
+	socket := oracle.NewHost(t, "first").Socket()
+	c := oracle.StartCluster(t, []oracle.Binary{kvd}, oracle.ClusterOptions{Size: 2, Net: oracle.NewNetworkOf(t, 2), Member: func(i int, o *oracle.Options) {
+		if i == 0 {
+			o.Args = append(o.Args, "--local-socket="+socket)
+		}
+	}})
+	testkit.Eventually(t, "all streams are open", func() bool { return strings.Count(c.Members[0].Log(), "established TCP streaming") >= 4 })
+	c.Net.Nft(1, oracle.InputChain("dials")+"add rule inet dials in tcp flags == syn drop\n")
+	testkit.Eventually(t, "the member notices that, if it can", func() bool {
+		_, metrics, err := c.Members[0].Get(t.Context(), "/metrics")
+		return err == nil && !strings.Contains(metrics, `kind="peer-dials-fail"} 0`)
+	})
+	output, err := kvctl.Run(t, "--endpoints=unix://"+socket, "member", "may-stop")
+	if err == nil {
+		return "permits the stop"
+	}
+	testkit.Contains(t, output, "new peer connections")
+	return "denies the stop"
+}
+
+func moveASingleMember(t *testing.T, kvd, _ oracle.Binary) string {
+	from, to := oracle.NewHost(t, "from"), oracle.NewHost(t, "to")
+	from.Server, to.Server = kvd, kvd
+	to.JoinCluster(regexp.MustCompile(`kvd1-\S+`).FindString(from.CreateCluster()))
+	testkit.Eventually(t, "the old member is removed", func() bool {
+		_, _ = to.Kvctl("member", "remove", "from") // The response may be lost with the leader.
+		list, err := to.Kvctl("member", "list")
+		return err == nil && !strings.Contains(list, "from")
+	})
+	if _, err := to.Kvctl("client-certificate", "app", "--dir="+t.TempDir()); err != nil {
+		return "the keys are lost"
+	}
+	return "the new host signs"
 }

@@ -1,6 +1,12 @@
 package system
 
-import "testing"
+import (
+	"os"
+	"regexp"
+	"testing"
+
+	"kvd/internal/testkit"
+)
 
 // checkBackupVerification makes the service send a continuous backup to a directory, as docs/guides/backup.md
 // describes, and verify it with an automatic restore. That restore runs with the privileges, sandbox and
@@ -38,4 +44,28 @@ func TestTheTimerSavesSnapshots(t *testing.T) {
 		h.waitFor("journalctl -u kvd-backup -n 20", "no snapshot was taken")
 		h.expect("ls /var/backups/kvd/*.db | wc -l", "2")
 	})
+}
+
+func TestAHungBackupMountBlocksNeitherARestartNorARecovery(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, "hung")
+	h.installAndRun("kvd cluster create --address=127.0.0.1")
+	setting := regexp.MustCompile(`(?m)^ReadWritePaths=.*`).FindString(testkit.Read(t, "../../docs/guides/backup.md"))
+	h.write("/etc/systemd/system/kvd.service.d/backup.conf", "[Service]\n"+setting+"\n")
+	h.run("mkdir /mnt/backup && mount -t tmpfs nas /mnt/backup && install -d -o kvd /mnt/backup/kvd")
+	h.run(`echo 'backup = ["file:///mnt/backup/kvd"]' >>/etc/kvd/kvd.toml; systemctl daemon-reload && systemctl restart kvd`)
+	h.run("kvctl put greeting hello")
+	h.waitFor("kvctl status", "backup: up to date")
+
+	// FUSE without a server hangs like a hard NFS mount, until the device is closed.
+	device := testkit.Value(os.OpenFile("/dev/fuse", os.O_RDWR, 0))(t)
+	defer device.Close()
+	mount := h.command(t.Context(), "mount -i -c -t fuse -o fd=3,rootmode=40000,user_id=0,group_id=0,allow_other nas /mnt/backup")
+	mount.ExtraFiles = []*os.File{device}
+	testkit.Must(t, mount.Run())
+
+	h.expect("kvctl member may-stop && systemctl restart kvd && kvctl get greeting", "hello")
+	h.run("kvctl member add absent --peer-urls=https://127.0.0.2:2480") // This loses quorum.
+	h.waitFor("kvctl status || true", "leaderless")
+	h.expect("kvd cluster recover --yes && kvctl get greeting", "Waiting for the backup", "cannot be read", "hello")
 }

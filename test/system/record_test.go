@@ -109,11 +109,18 @@ func TestTheDataMovesToAnotherDiskAsDocumented(t *testing.T) {
 	h.run("kvctl put greeting hello && cp -a /etc/kvd before && mkdir /data && mount -t tmpfs -o size=64k disk /data")
 	h.step("a failed copy leaves the member intact", func() {
 		h.expectFailure(1, move, "No space left")
-		h.expect("systemctl start kvd && rm -r /data/kvd && kvctl get greeting", "hello")
+		h.expect("systemctl unmask --runtime kvd && systemctl start kvd && rm -r /data/kvd && kvctl get greeting", "hello")
 	})
 	h.step("the member no longer needs the old copy", func() {
-		h.run("mount -o remount,size=1g /data && " + move)
+		h.write("/etc/systemd/system/app.service", "[Unit]\nWants=kvd.service kvd.socket\nAfter=kvd.service\n[Service]\nExecStart=/bin/sleep infinity\n")
+		h.run("systemctl enable kvd.socket kvd-peer.socket && systemctl restart kvd && systemctl start app")
+		const restartsDuringTheCopy = `cp() { systemctl restart app; kvctl --command-timeout=1s --dial-timeout=1s get greeting; command cp "$@"; }; `
+		h.run("mount -o remount,size=1g /data; " + restartsDuringTheCopy + move)
+		h.expect("ls -l /proc/$(systemctl show -P MainPID kvd)/fd; systemctl list-sockets", "/data/kvd/member/snap/db", "kvd.socket", "kvd-peer.socket")
 		h.expect("mv /var/lib/kvd old && systemctl restart kvd && kvctl get greeting && kvctl cluster invite", "hello")
+	})
+	h.step("a configured data-dir stops the script before it stops kvd", func() {
+		h.keepsProcess(func() { h.expectFailure(1, strings.ReplaceAll(move, "/data/kvd", "/data/next"), "data-dir") })
 	})
 	h.step("the old copy is rejected", func() {
 		h.run("systemctl stop kvd && cp -a old/. /var/lib/kvd && cp -a before/. /etc/kvd")
@@ -139,4 +146,15 @@ func TestATakenOverHostServesNoEmptyStore(t *testing.T) {
 		h.run("systemctl stop etcd")
 		h.expectRejectedStart("'kvd takeover' has run on this host")
 	})
+}
+
+func TestStatusReportsABrokenUnit(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, "broken")
+	h.serve()
+	h.write("/etc/systemd/system/kvd.service.d/typo.conf", "[Service]\nEnvironment=KVD_QUOTA_BACKEND_BYTES=large\n")
+	h.expectFailure(1, "kvctl member may-stop", "might not start again")
+	h.waitFor("kvctl status", "DEGRADED", "the next start may fail")
+	h.run("rm /etc/systemd/system/kvd.service.d/typo.conf && systemctl daemon-reload")
+	h.waitFor("kvctl status", "healthy")
 }
