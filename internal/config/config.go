@@ -246,6 +246,10 @@ type Auth struct {
 	TokenTTL   time.Duration
 	// SystemUsers holds SYSTEMUSER=USER mappings for clients of Listen.Local.
 	SystemUsers []string
+	// RootPasswordFile holds the password with which a new cluster enables authentication.
+	RootPasswordFile string
+	// UnreadPasswordVariable names a variable, such as Bitnami's ETCD_ROOT_PASSWORD, that the operator may expect to do so.
+	UnreadPasswordVariable string
 }
 
 // Compaction holds the options for requested and automatic compaction.

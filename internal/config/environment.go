@@ -39,6 +39,9 @@ func (l *loader) readEnvironment() {
 	}
 	for _, name := range slices.Sorted(maps.Keys(l.environ)) {
 		text := l.environ[name]
+		if strings.HasPrefix(name, etcdPrefix) && strings.Contains(name, "ROOT_PASSWORD") && text != "" {
+			l.config.Auth.UnreadPasswordVariable = name
+		}
 		if suffix, etcd := strings.CutPrefix(name, etcdPrefix); etcd && !l.asEtcd {
 			l.warnAboutEtcdVariable(name, variablePrefix+suffix, byVariable)
 			continue

@@ -18,6 +18,11 @@ func authOptions(c *Config) []*option {
 			name: "auth-token-ttl", value: wholeUnits{&c.Auth.TokenTTL, time.Second}, defaultText: "300", flags: clusterWide,
 			help: "Time after its last use at which a simple authentication token expires. Use the same value on all members.",
 		},
+		{
+			name: "initial-root-password-file", value: text{&c.Auth.RootPasswordFile}, flags: kvdOnly | path,
+			help: "File with the password of the user root. A new cluster enables authentication with it before it serves a client. " +
+				"Set it on all initial members. It has no effect on existing or restored data.",
+		},
 	}
 }
 

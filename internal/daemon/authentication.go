@@ -21,12 +21,17 @@ import (
 type authentication struct {
 	passwords *credential.Passwords
 	tokens    api.Tokens
+	// rootPassword reads initial-root-password-file, but only once, because it may be a pipe.
+	rootPassword func() (string, error)
 }
 
 // newAuthentication loads the keys for auth tokens. It returns a ConfigError if the configured kind
 // of token cannot be issued, so that the member does not start.
 func newAuthentication(c config.Auth, log *slog.Logger) (authentication, error) {
-	a := authentication{passwords: credential.NewPasswords(c.BcryptCost, nil)}
+	a := authentication{
+		passwords:    credential.NewPasswords(c.BcryptCost, nil),
+		rootPassword: sync.OnceValues(func() (string, error) { return credential.ReadPassword(c.RootPasswordFile) }),
+	}
 	spec, err := credential.ParseSpec(c.Token)
 	if err != nil {
 		return a, &ConfigError{err}

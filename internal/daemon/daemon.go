@@ -8,6 +8,7 @@
 //
 //   - whether a member that is reported as removed exits (removal_reports.go);
 //   - whether a recovery has caused a split brain (split_brain.go);
+//   - whether a new cluster begins with authentication (root_password.go);
 //   - when force-new-cluster may take effect again (recovery.go);
 //   - which failures lead to an auto-rejoin (auto_rejoin.go);
 //   - which address a member uses after its host has moved (host_address.go);

@@ -140,9 +140,11 @@ func (m *memberRole) open(ctx context.Context) error {
 	}
 	client := peer.NewClient(peerClientOptions(m.config, m.tls.peers.Client))
 	defer client.Close()
+	options := m.bootstrapOptions(client, m.metrics)
+	options.CheckBootstrap = m.checkRootPassword
 	done := make(chan result, 1)
 	go func() {
-		member, err := bootstrap.Open(ctx, m.bootstrapOptions(client, m.metrics))
+		member, err := bootstrap.Open(ctx, options)
 		done <- result{member, err}
 	}()
 	tooLarge := make(chan error, 1)

@@ -30,9 +30,14 @@ const (
 // member know for certain whether authentication is enabled, so it checks its plaintext ports
 // again before it serves all requests.
 func (m *memberRole) awaitReady(ctx context.Context) error {
+	isPasswordUsed, err := m.secureNewCluster(ctx)
+	if err != nil {
+		return err
+	}
 	if err := m.join(ctx); err != nil {
 		return err
 	}
+	m.reportRootPassword(isPasswordUsed)
 	if err := m.plaintext.checkStart(m.info.authEnabled()); err != nil {
 		return err
 	}

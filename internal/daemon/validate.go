@@ -17,6 +17,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"kvd/internal/api/credential"
 	"kvd/internal/backup"
 	"kvd/internal/config"
 	"kvd/internal/pki"
@@ -70,6 +71,9 @@ func validate(c *config.Config, asService bool) config.Errors {
 		} else if lost != "" {
 			c.Warnings = append(c.Warnings, lost)
 		}
+		if kind == datadir.Empty && !o.Existing {
+			v.checkRootPassword()
+		}
 		if key := c.Backup.KeyFile; len(c.Backup.Targets) > 0 && !isCredential(key) {
 			_, err := backup.ReadKeys(key)
 			v.report("backup-key-file", err)
@@ -112,6 +116,20 @@ func (v *validation) report(option string, err error) {
 // warn records a problem that does not prevent a start.
 func (v *validation) warn(format string, args ...any) {
 	v.config.Warnings = append(v.config.Warnings, fmt.Sprintf(format, args...))
+}
+
+// checkRootPassword checks initial-root-password-file for a member without data.
+func (v *validation) checkRootPassword() {
+	file := v.config.Auth.RootPasswordFile
+	if rejoin, _ := bootstrap.ReadRejoin(v.config.Member.DataDir); file == "" || rejoin != nil {
+		return
+	}
+	exposed := plaintextPorts{addresses: PlaintextURLs(v.config.Listen)}
+	v.report(rootPasswordOption, exposed.authError())
+	if !isCredential(file) {
+		_, err := credential.ReadPassword(file)
+		v.report(rootPasswordOption, err)
+	}
 }
 
 // checkCertificates loads the TLS files that startup would load.

@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -133,4 +134,27 @@ func (h *host) becomeLeader(endpoints string) {
 	h.t.Helper()
 	h.waitFor("kvctl move-leader $(kvctl member list | grep "+h.name+" | cut -d, -f1) --endpoints="+endpoints+"; systemctl status kvd",
 		`Status: "leader, term `)
+}
+
+func TestRootPasswordComesFromACredential(t *testing.T) {
+	t.Parallel()
+	const password = "correct-horse"
+	h := newHost(t, "password")
+	h.write("/etc/kvd/root-password", password+"\r\n")
+	h.run("chmod 0600 /etc/kvd/root-password")
+	_, dropIn, _ := strings.Cut(testkit.Read(t, "../../docs/guides/authentication.md"), "```ini\n")
+	dropIn, _, _ = strings.Cut(dropIn, "```")
+	h.write(serviceDropIn, dropIn)
+	h.serve()
+	checkLogin := func() {
+		h.expect("kvctl --endpoints=127.0.0.1:2379 get key || true", "user name is empty")
+		h.expect("kvctl --endpoints=127.0.0.1:2379 --user=root:"+password+" put key value", "OK")
+	}
+	checkLogin()
+	h.waitFor("journalctl -u kvd -o cat", "has the password from initial-root-password-file")
+	h.run("kvctl support -o /root/bundle.tar.gz")
+	h.expectNot("tar -xzOf /root/bundle.tar.gz && journalctl -u kvd -o verbose", password)
+
+	h.run("rm /etc/kvd/root-password " + serviceDropIn + "; systemctl daemon-reload; systemctl restart kvd")
+	checkLogin()
 }

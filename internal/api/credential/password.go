@@ -8,13 +8,16 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"os"
 	"runtime"
+	"strings"
 	"sync"
 	"time"
 
 	"golang.org/x/crypto/bcrypt"
 
 	"kvd/internal/api/admission"
+	"kvd/internal/base/textfile"
 )
 
 var (
@@ -31,6 +34,8 @@ const (
 	// A verified password is cached for cacheTime. The cache holds at most cacheSize entries.
 	cacheTime = time.Minute
 	cacheSize = 4096
+	// maxPasswordBytes is bcrypt's limit.
+	maxPasswordBytes = 72
 )
 
 // Login identifies a login attempt by the client's host and the user name that the client supplies.
@@ -86,8 +91,30 @@ func (p *Passwords) Hash(ctx context.Context, password string) ([]byte, error) {
 // wrote to the Raft log. It uses only the first 72 bytes of a longer password, as etcd 3.4.23 does,
 // because the user already exists on the other members and must not be rejected here.
 func HashLegacyPassword(password string) ([]byte, error) {
-	const maxBytes = 72
-	return bcrypt.GenerateFromPassword([]byte(password[:min(len(password), maxBytes)]), bcrypt.DefaultCost)
+	return bcrypt.GenerateFromPassword([]byte(password[:min(len(password), maxPasswordBytes)]), bcrypt.DefaultCost)
+}
+
+// ReadPassword returns the password in a text file, without a byte order mark or final line breaks.
+// Its errors never quote the file's content.
+func ReadPassword(path string) (string, error) {
+	data, err := os.ReadFile(path)
+	if err != nil {
+		return "", err
+	}
+	text, err := textfile.Decode(data)
+	if err != nil {
+		return "", fmt.Errorf("%s: %w", path, err)
+	}
+	password := strings.TrimRight(string(text), "\r\n")
+	switch {
+	case strings.TrimSpace(password) == "":
+		return "", fmt.Errorf("%s is empty; write the password to it", path)
+	case strings.ContainsAny(password, "\r\n"):
+		return "", fmt.Errorf("%s has several lines; it must contain only the password", path)
+	case len(password) > maxPasswordBytes:
+		return "", fmt.Errorf("the password in %s exceeds %d bytes; use a shorter one", path, maxPasswordBytes)
+	}
+	return password, nil
 }
 
 // Check compares a password with the stored hash. For an unknown user, hash is empty and the check

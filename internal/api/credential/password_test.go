@@ -3,6 +3,9 @@ package credential
 import (
 	"context"
 	"errors"
+	"os"
+	"path/filepath"
+	"strings"
 	"testing"
 	"testing/synctest"
 
@@ -69,5 +72,26 @@ func TestCanceledLoginLeavesTheQueueAndLeaksNoSlot(t *testing.T) {
 	first, second := p.acquire(ctx, Login{}), p.acquire(ctx, Login{})
 	if first != nil || !errors.Is(second, context.Canceled) || p.slots.Waiters() != 0 {
 		t.Errorf("want one free slot and an empty queue; got %v, %v and %d waiters", first, second, p.slots.Waiters())
+	}
+}
+
+func TestReadPasswordAcceptsFilesAsEditorsSaveThem(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "password")
+	read := func(content string) (string, error) {
+		testkit.Must(t, os.WriteFile(path, []byte(content), 0o600))
+		return ReadPassword(path)
+	}
+	for _, content := range []string{"a b", "a b\n", "a b\n\n", "\ufeffa b\r\n", "\xff\xfea\x00 \x00b\x00\r\x00\n\x00"} {
+		if password, err := read(content); password != "a b" {
+			t.Errorf("%q: got %q and the error %v", content, password, err)
+		}
+	}
+	for content, want := range map[string]string{
+		"": "is empty", "\ufeff \r\n": "is empty", "root\nsecret": "several lines", "secret\xe4": "UTF-8",
+		strings.Repeat("secret", 13): "72 bytes",
+	} {
+		if _, err := read(content); err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), "secret") {
+			t.Errorf("%q: got the error %v, want %q", content, err, want)
+		}
 	}
 }

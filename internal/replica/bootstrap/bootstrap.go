@@ -68,6 +68,9 @@ type Options struct {
 	// above max-learners.
 	Spares bool
 
+	// CheckBootstrap, if not nil, can reject the first start of an initial member before anything is written.
+	CheckBootstrap func() error
+
 	// Peers queries the other members. If it is nil, they are treated as unreachable.
 	Peers Peers
 	// RequestTimeout limits a version request to another member. The default is 7 s.
@@ -163,7 +166,7 @@ func Open(ctx context.Context, o Options) (_ *Member, err error) {
 	}
 	var ident *identity
 	if !old {
-		if ident, err = (candidate{&o}).identify(ctx); err != nil {
+		if ident, err = o.identifyNew(ctx); err != nil {
 			return nil, err
 		}
 	}
@@ -205,6 +208,15 @@ func Open(ctx context.Context, o Options) (_ *Member, err error) {
 	}
 	m.warnOfStaleOptions(&o)
 	return m, m.checkMembers(&o)
+}
+
+// identifyNew determines the identity of a member that has no WAL, and applies CheckBootstrap.
+func (o *Options) identifyNew(ctx context.Context) (*identity, error) {
+	ident, err := candidate{o}.identify(ctx)
+	if err == nil && len(ident.changes) > 0 && o.CheckBootstrap != nil {
+		err = o.CheckBootstrap()
+	}
+	return ident, err
 }
 
 // abandon closes whatever a failed Open has opened. It ignores errors because Open reports the
