@@ -14,6 +14,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
+	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"kvd/internal/sim/plan"
 )
@@ -86,6 +87,50 @@ func (c *clients) requestAnonymously(h *host, name string) {
 	}
 	if ctx.Err() == nil {
 		c.count(plan.CheckedAnonymous)
+	}
+}
+
+// interruptFirstStart cuts the power of all hosts while each command of a first start with
+// initial-root-password-file is being written, with anonymous requests waiting at every member.
+func (c *clients) interruptFirstStart() {
+	if !c.setup.InterruptedAuth {
+		return
+	}
+	for range 10 {
+		go c.runAnonymous()
+	}
+	isLeft := map[protoreflect.Name]bool{
+		"auth_user_add": true, "auth_user_grant_role": true, "auth_enable": true, "cluster_member_attr_set": true,
+	}
+	reached := make(chan protoreflect.Name, len(isLeft))
+	c.onCommand = func(request *pb.InternalRaftRequest) {
+		for field := range request.ProtoReflect().Range {
+			if isLeft[field.Name()] {
+				delete(isLeft, field.Name())
+				reached <- field.Name()
+			}
+		}
+	}
+	for range cap(reached) {
+		select {
+		case command := <-reached:
+			c.logf(nil, "the first start has reached %s", command)
+		case <-time.After(time.Minute):
+			c.failf(plan.SetupFailed, "the first start has not reached %v", slices.Sorted(maps.Keys(isLeft)))
+		}
+		time.Sleep(rand.N(2 * (c.setup.DiskLatency + c.setup.LinkLatency))) // The command is lost, or is on some or all disks.
+		first := rand.N(len(c.hosts))
+		for i, h := range c.hosts {
+			outage := 10 * time.Second // Meanwhile, the first host enters its recovery mode.
+			if i == first {
+				outage = time.Second
+			}
+			powerOn := h.powerOff()
+			go func() {
+				time.Sleep(outage)
+				powerOn()
+			}()
+		}
 	}
 }
 

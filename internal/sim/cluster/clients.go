@@ -50,6 +50,8 @@ type clients struct {
 	nextFault broadcast
 	// nextTerm fires when the first entry of a term is written.
 	nextTerm broadcast
+	// onCommand, if not nil, sees each command when the first member writes it.
+	onCommand func(*pb.InternalRaftRequest)
 }
 
 // A broadcast wakes all goroutines that wait for it.

@@ -301,6 +301,11 @@ func (h *host) configure(initialCluster, state string) {
 	set(static, "initial-cluster-state", state)
 	set(static, "initial-cluster-token", h.world.operator.clusterToken)
 	set(static && h.role == spare, "spare", true)
+	if setup.InterruptedAuth {
+		const rootPasswordFile = "/etc/kvd/root-password"
+		set(true, "initial-root-password-file", rootPasswordFile)
+		h.WriteFile(rootPasswordFile, rootPassword+"\n")
+	}
 	h.WriteFile(configFile, text.String()+setup.Options)
 }
 

@@ -78,7 +78,7 @@ func (o *operator) createCluster() {
 		o.bootstrap()
 	}
 	first := o.hosts[0]
-	if setup.Auth && !setup.BuiltInCA {
+	if setup.Auth && !setup.BuiltInCA && !setup.InterruptedAuth {
 		o.must(first, "", "kvctl user add root:"+rootPassword)
 		o.must(first, "", "kvctl user grant-role root root")
 		o.must(first, "", "kvctl auth enable")
@@ -116,6 +116,7 @@ func (o *operator) bootstrap() {
 		h.WriteFile(enabledLink, "")
 		h.service.start()
 	}
+	o.clients.interruptFirstStart()
 	for _, h := range o.hosts {
 		if !await(time.Minute, h.isServing) {
 			o.failf(plan.SetupFailed, "%v has not started", h)

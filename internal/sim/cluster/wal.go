@@ -119,6 +119,9 @@ func (o *walObserver) announce(entry *raftpb.Entry) {
 		if proto.Unmarshal(entry.GetData(), &request) != nil {
 			return
 		}
+		if observe := w.clients.onCommand; observe != nil {
+			observe(&request)
+		}
 		if request.GetLeaseCheckpoint() != nil {
 			w.logf(h, "proposes a lease checkpoint")
 			w.emit(plan.Checkpointed, h)

@@ -73,6 +73,8 @@ type Setup struct {
 type Bootstrap struct {
 	Grown        bool `json:",omitzero"` // a static cluster begins with one member, and grows under load
 	CollidingIDs bool `json:",omitzero"` // the IDs of the first two members share their low 16 bits
+	// InterruptedAuth enables authentication with initial-root-password-file, and cuts the power at each step of that.
+	InterruptedAuth bool `json:",omitzero"`
 	// SetupSlip is a mistake that the operator makes while creating a cluster with the built-in CA.
 	SetupSlip Slip `json:",omitzero"`
 }
