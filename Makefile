@@ -397,6 +397,14 @@ image: release-files ## build the container image for ARCHES (amd64 arm64) into 
 	$(GO) run -buildvcs=false -tags packaging ./packaging/image -dist $(DIST) -repository $(IMAGE) \
 		-version $(VERSION) -etcd-version $(ETCD_VERSION) -commit $(COMMIT) -epoch $(SOURCE_DATE_EPOCH) $(ARCHES)
 
+DOCKER ?= docker
+.PHONY: compose-setup
+compose-setup: ## build the image, load it into DOCKER (docker), and create the secrets for packaging/containers/compose.yaml
+	$(if $(PACKAGED),,$(MAKE) image ARCHES=$(ARCH))
+	$(DOCKER) load -i $(DIST)/kvd-image-$(VERSION)-$(ARCH).tar
+	$(DOCKER) tag $(IMAGE):$(VERSION) localhost/kvd:example
+	packaging/containers/create-secrets
+
 .PHONY: package-again
 package-again: export VERSION := $(VERSION)
 package-again: export COMMIT := $(COMMIT)
