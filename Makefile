@@ -482,6 +482,17 @@ test-packages: $(if $(PACKAGED),,package) ## test the contents and maintainer sc
 test-image: $(if $(PACKAGED),,image) ## run the container image as kubeadm and etcd-operator do; needs root, runc and skopeo
 	cd test && KVD_TEST_IMAGE=$(abspath $(DIST))/kvd-image-$(VERSION).tar $(TEST) -count=1 -timeout 30m ./image
 
+KUBERNETES := 1.34.3
+KUBERNETES_ENV := $(abspath test/.cache/kubernetes-$(KUBERNETES))
+.PHONY: test-engines
+test-engines: SYSTEM_TESTS := -run '^TestEngine'
+test-engines: system-packages ## run the examples in packaging/containers under Docker and Kubernetes, and the image under Podman; needs micromamba and what test-system needs
+	$(if $(PACKAGED),,$(MAKE) image ARCHES=$(ARCH))
+	test -x $(KUBERNETES_ENV)/bin/kubelet || micromamba create -y -p $(KUBERNETES_ENV) -c conda-forge \
+		kubernetes-server=$(KUBERNETES) kubernetes-client=$(KUBERNETES) coredns=1.8.4
+	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) KVD_TEST_KUBERNETES=$(KUBERNETES_ENV) \
+		$(GOTEST) -count=1 -timeout 40m -v ./system -hosts $(SYSTEM_TESTS)
+
 .PHONY: bench
 bench: build $(if $(BASE),bench-base) $(if $(PEERS),bench-peers) ## benchmark kvd against etcd, an earlier kvd with BASE=COMMIT, and ZooKeeper and NATS with PEERS=1; see test/bench
 	cd test && $(GO) build -o .cache/bin/etcd-for-bench go.etcd.io/etcd/server/v3 && \

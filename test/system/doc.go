@@ -8,4 +8,6 @@
 // systemd has booted in a systemd-nspawn container (container_test.go), and check the output of systemctl,
 // journalctl and the client. debootstrap builds the containers' root file system once, and it is cached in
 // test/.cache/system.
+//
+// "make test-engines" runs the container image under Docker, Podman and Kubernetes on such hosts (engines_test.go).
 package system

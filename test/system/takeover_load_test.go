@@ -52,14 +52,14 @@ type acknowledgedWrite struct {
 // first acknowledged write.
 func startLoad(t *testing.T, namespace *oracle.Namespace, config clientv3.Config) *load {
 	t.Helper()
-	config.DialOptions = []grpc.DialOption{
+	config.DialOptions = append(config.DialOptions,
 		grpc.WithContextDialer(namespace.Connect),
 		// With gRPC's default backoff, the client would notice a restarted member seconds late.
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff:           backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 1, MaxDelay: 100 * time.Millisecond},
 			MinConnectTimeout: 5 * time.Second,
 		}),
-	}
+	)
 	l := &load{}
 	for _, endpoint := range config.Endpoints {
 		config.Endpoints = []string{endpoint}
