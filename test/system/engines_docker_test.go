@@ -112,6 +112,10 @@ func testComposeFile(h composeHost) {
 		h.awaitSecured()
 		h.expect("curl -sS http://127.0.0.1:2379/health", `"health":"true"`)
 	})
+	h.step("a single container serves", func() {
+		h.compose("docker compose down; v=$(cat ../../VERSION); " + strings.Replace(h.guideBlock("docker run -p"), "run", "run -d", 1))
+		h.waitFor("kvctl --endpoints=127.0.0.1:2379 put greeting hello", "OK")
+	})
 }
 
 func TestEnginePodmanRunsTheImage(t *testing.T) {

@@ -87,13 +87,17 @@ func TestEngineKubernetesRunsTheManifest(t *testing.T) {
 		h.waitFor(kubectl+"get pods", "No resources")
 		h.run(kubectl + "scale statefulset/kvd --replicas=1")
 		h.waitFor(kubectl+"get pod kvd-0 -o yaml", "started: true")
-		h.expect("curl -sSi http://"+h.address("kvd-0")+":2381/readyz", "503")
+		pod := h.run(kubectl + "get pod kvd-0 -o jsonpath={.metadata.uid}")
+		h.waitFor(kubectl+"get events --field-selector=involvedObject.uid="+pod, "Readiness probe failed")
+		h.expect(kubectl+"get pod kvd-0", "0/1")
 		h.run(inExamples + "kubectl apply -f kubernetes.yaml")
 	})
 	keepsWrites("renewing the certificates", func() { h.expectRenewal(h.guideBlock("kubectl replace"), h.address("kvd-0")) })
 	keepsWrites("a lost volume", func() {
 		h.run(kubectl + "delete pvc/data-kvd-1 pod/kvd-1")
 		h.waitFor(kubectl+"logs kvd-1", "kvd member rejoin")
-		h.run(inExamples + h.guideBlock("member remove"))
+		remedy := strings.TrimPrefix(h.guideBlock("member remove"), "set -e; ") // as in a terminal
+		h.expectFailure(1, inExamples+strings.Replace(remedy, "lost=kvd-1", "lost=kvd-2", 1), "unhealthy cluster")
+		h.run(inExamples + remedy)
 	})
 }
