@@ -142,7 +142,7 @@ func TestSnapshotThatCannotBeRecoveredIsRejected(t *testing.T) {
 	t.Run("it is not there", func(t *testing.T) {
 		o := behind(t)
 		reset(t, o)
-		expectRejection(t, o, ErrInconsistent, "starts after entry 40", "ends at 3", receivedName(sentAt)+" is missing", remedy)
+		expectRejection(t, o, ErrInconsistent, "starts after entry 40", "ends at 3", receivedName(sentAt)+" is missing", "kvd member rejoin")
 	})
 	t.Run("it is cut short", func(t *testing.T) {
 		o := behind(t)
