@@ -241,6 +241,17 @@ func (c *Cluster) join(bin Binary, o Options) *Member {
 	return m
 }
 
+// WaitStreams waits until the members of a new cluster have opened all streams to each other. They serve before that.
+func (c *Cluster) WaitStreams() {
+	c.t.Helper()
+	const streamsPerPeer = 4 // two in each direction
+	for _, m := range c.Members {
+		testkit.Eventually(c.t, m.Name+" has all its streams", func() bool {
+			return strings.Count(m.Log(), "established TCP streaming connection") >= streamsPerPeer*(len(c.Members)-1)
+		})
+	}
+}
+
 // WaitPublished waits until the member list shows the member's name. A kvd member serves clients before that.
 func (c *Cluster) WaitPublished(m *Member) {
 	c.t.Helper()

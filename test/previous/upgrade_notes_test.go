@@ -339,7 +339,7 @@ func stopBehindAFirewall(t *testing.T, kvd, kvctl oracle.Binary) string {
 			o.Args = append(o.Args, "--local-socket="+socket)
 		}
 	}})
-	testkit.Eventually(t, "all streams are open", func() bool { return strings.Count(c.Members[0].Log(), "established TCP streaming") >= 4 })
+	c.WaitStreams()
 	c.Net.Nft(1, oracle.InputChain("dials")+"add rule inet dials in tcp flags == syn drop\n")
 	testkit.Eventually(t, "the member notices that, if it can", func() bool {
 		_, metrics, err := c.Members[0].Get(t.Context(), "/metrics")

@@ -70,10 +70,8 @@ func (c *cluster) awaitWritesEverywhere() {
 func TestQuorumOutlastsInterruptionsWhileDNSIsDown(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	c, setResolvable := newNamedCluster(t)
-	const established, silent = "established TCP streaming connection", "no data within the read timeout"
-	for _, m := range c.Members {
-		testkit.Eventually(t, m.Name+" has all its streams", func() bool { return strings.Count(m.Log(), established) >= 8 })
-	}
+	const silent = "no data within the read timeout"
+	c.WaitStreams()
 	setResolvable(false)
 	for _, m := range c.Members {
 		awaitPage(t, m, "/metrics", http.StatusOK, `kvd_symptom{kind="peer-unresolved"} 1`)

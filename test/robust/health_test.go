@@ -274,6 +274,8 @@ func TestMemberMayStopToOpenItsNewPeerPort(t *testing.T) {
 			o.Args = append(o.Args, "--local-socket="+socket)
 		}
 	}})
+	c.WaitStreams()
+	awaitSettled(t, c.Members[0]) // Otherwise it would consider itself moved, and undo the update.
 	c.awaitKvctl(1, "member update m1 --peer-urls=http://"+testkit.FreeAddress(t), "updated")
 	c.awaitKvctl(1, "status", "new connections to")
 	testkit.Eventually(t, "may-stop permits the stop", func() bool {
