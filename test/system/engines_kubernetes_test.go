@@ -92,7 +92,12 @@ func TestEngineKubernetesRunsTheManifest(t *testing.T) {
 		h.expect(kubectl+"get pod kvd-0", "0/1")
 		h.run(inExamples + "kubectl apply -f kubernetes.yaml")
 	})
-	keepsWrites("renewing the certificates", func() { h.expectRenewal(h.guideBlock("kubectl replace"), h.address("kvd-0")) })
+	keepsWrites("renewing the certificates", func() {
+		renewal := h.guideBlock("kubectl replace")
+		h.run(inExamples + "install -D create-secrets /root/other/create-secrets && /root/other/create-secrets")
+		h.expectFailure(1, "cd /root/other; "+renewal, "differ")
+		h.expectRenewal(renewal, h.address("kvd-0"))
+	})
 	keepsWrites("a lost volume", func() {
 		h.run(kubectl + "delete pvc/data-kvd-1 pod/kvd-1")
 		h.waitFor(kubectl+"logs kvd-1", "kvd member rejoin")

@@ -23,7 +23,7 @@ const (
 	anonymousRejected = "user name is empty"
 )
 
-// An engineHost has a container engine, and in /srv/kvd the parts of a clone that the examples need. Its network
+// An engineHost has a container engine, Go with its caches, and in /srv/kvd the files of a clone. Its network
 // leads nowhere. The engines' tests are not parallel, because each keeps two CPUs busy at times.
 type engineHost struct {
 	*host
@@ -44,8 +44,11 @@ func newEngineHost(t *testing.T, d debian, packages ...string) engineHost {
 		"--capability=CAP_NET_ADMIN",
 		"--bind-ro=" + d.download(t, packages...) + ":/debs",
 		"--bind-ro=" + testkit.Value(filepath.Abs("../.."))(t) + ":/source",
-		"--bind-ro=" + os.Getenv("KVD_TEST_PACKAGES") + ":/srv/kvd/dist",
+		"--bind-ro=" + os.Getenv("KVD_TEST_PACKAGES") + ":/dist",
 		"--bind-ro=" + kubernetes + ":/kubernetes",
+		"--bind-ro=" + goDirectory(t, "GOROOT") + ":/usr/local/go",
+		"--bind-ro=" + goDirectory(t, "GOMODCACHE") + ":/root/go/pkg/mod",
+		"--bind=" + goDirectory(t, "GOCACHE") + ":/root/.cache/go-build",
 	}
 	// The engines' overlays cannot be stored in the host's own overlay.
 	for _, name := range []string{"docker", "containers", "containerd", "kubelet"} {
@@ -57,13 +60,19 @@ func newEngineHost(t *testing.T, d debian, packages ...string) engineHost {
 		host:    d.newHostIn(t, "engine", network.Name, args...),
 		network: network,
 		image:   "localhost/kvd:" + version,
-		archive: "/srv/kvd/dist/kvd-image-" + version + "-" + runtime.GOARCH + ".tar",
+		archive: "/dist/kvd-image-" + version + "-" + runtime.GOARCH + ".tar",
 	}
 	h.write("/etc/hosts", "127.0.0.1 localhost engine\n")
 	h.write("/etc/resolv.conf", "nameserver "+network.Address+"\n") // Engines would default to a public server.
 	h.run("apt-get install -y --no-install-recommends /debs/*.deb " + fixtures(t).deb)
-	h.run("cd /source; cp --parents Makefile VERSION packaging/containers/*.yaml packaging/containers/create-secrets /srv/kvd")
+	h.write("/root/tracked", testkit.Output(t, "git", "-C", "../..", "ls-files"))
+	h.run("mkdir /srv/kvd && tar -c -C /source -T /root/tracked | tar -x -C /srv/kvd && ln -s /usr/local/go/bin/go /usr/local/bin")
 	return h
+}
+
+func goDirectory(t *testing.T, variable string) string {
+	t.Helper()
+	return strings.TrimSpace(testkit.Output(t, "go", "env", variable))
 }
 
 // guideBlock returns the only shell block of the container guide that contains part, as a script that stops at an error.
