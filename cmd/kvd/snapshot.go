@@ -249,7 +249,7 @@ func reportRestored(t *tool, r *offline.Restore, outcome offline.Outcome, same s
 		fmt.Fprintf(t.errs, "The snapshot is at revision %d. Clients see revision %d, and all earlier revisions as "+
 			"compacted (--bump-revision=0 keeps the revision).\n", outcome.From, outcome.Revision)
 	}
-	if !outcome.Random { // The ID is that of the snapshot's cluster, or of an earlier restore.
+	if !outcome.Random { // The snapshot's cluster or an earlier restore has the same ID.
 		fmt.Fprintln(t.errs, "The Raft term starts again, and clients may already know this cluster ID. Once the cluster runs, "+
 			"restart Patroni and any other client that remembers the term, or they may reject the members as stale.")
 	}

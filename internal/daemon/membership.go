@@ -71,7 +71,7 @@ func (m *memberRole) join(ctx context.Context) error {
 		_, err := m.replica.Propose(ctx, attributes, nil)
 		return err
 	}
-	if err := proposeUntilApplied(ctx, m.logger, propose); err != nil {
+	if err := retryUntilDone(ctx, m.logger, propose); err != nil {
 		return fmt.Errorf("publish this member: %w", err)
 	}
 	m.logger.Info("published local member to cluster through raft", "local-member-id", id,
@@ -85,11 +85,11 @@ func (m *memberRole) join(ctx context.Context) error {
 	}
 }
 
-// proposeUntilApplied repeats a proposal until it is applied. A member that has just joined is
-// still connecting to the leader, so its first proposals may be dropped, and would then wait for
+// retryUntilDone repeats a proposal or a barrier until it succeeds. A member that has just joined is
+// still connecting to the leader, so its first requests may be dropped, and would then wait for
 // the full request timeout. The first attempts therefore use short timeouts. A duplicate proposal
 // that is applied late is harmless.
-func proposeUntilApplied(ctx context.Context, log *slog.Logger, propose func(context.Context) error) error {
+func retryUntilDone(ctx context.Context, log *slog.Logger, propose func(context.Context) error) error {
 	timeout := minPublishTimeout
 	return clock.Backoff{Delay: publishRetryPause}.Retry(ctx, func(time.Duration) (bool, error) {
 		attempt, cancel := context.WithTimeout(ctx, timeout)

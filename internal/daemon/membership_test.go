@@ -31,7 +31,7 @@ import (
 func TestLostPublishIsRetriedQuickly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		begun, tries := time.Now(), 0
-		err := proposeUntilApplied(t.Context(), slog.New(slog.DiscardHandler), func(ctx context.Context) error {
+		err := retryUntilDone(t.Context(), slog.New(slog.DiscardHandler), func(ctx context.Context) error {
 			if tries++; tries == 3 {
 				return nil
 			}
@@ -46,7 +46,7 @@ func TestLostPublishIsRetriedQuickly(t *testing.T) {
 
 func TestPublishTimeoutGrowsWithEachRetry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		err := proposeUntilApplied(t.Context(), slog.New(slog.DiscardHandler), func(ctx context.Context) error {
+		err := retryUntilDone(t.Context(), slog.New(slog.DiscardHandler), func(ctx context.Context) error {
 			select {
 			case <-time.After(30 * time.Second): // a slow cluster
 				return nil
@@ -65,11 +65,11 @@ func TestPublishEndsWhenTheMemberStops(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		never := func(ctx context.Context) error { <-ctx.Done(); return ctx.Err() }
-		if err := proposeUntilApplied(ctx, slog.New(slog.DiscardHandler), never); !errors.Is(err, context.DeadlineExceeded) {
+		if err := retryUntilDone(ctx, slog.New(slog.DiscardHandler), never); !errors.Is(err, context.DeadlineExceeded) {
 			t.Error(err)
 		}
 		stopped := func(context.Context) error { return replica.ErrStopped }
-		if err := proposeUntilApplied(t.Context(), slog.New(slog.DiscardHandler), stopped); !errors.Is(err, replica.ErrStopped) {
+		if err := retryUntilDone(t.Context(), slog.New(slog.DiscardHandler), stopped); !errors.Is(err, replica.ErrStopped) {
 			t.Error(err)
 		}
 	})

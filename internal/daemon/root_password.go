@@ -77,7 +77,7 @@ func (m *memberRole) secureNewCluster(ctx context.Context) (bool, error) {
 	if self, _ := m.replica.View().Members.Member(m.opened.ID); self.HasRun() || !m.mayUseRootPassword() {
 		return false, nil
 	}
-	if err := proposeUntilApplied(ctx, m.logger, m.replica.Barrier); err != nil {
+	if err := retryUntilDone(ctx, m.logger, m.replica.Barrier); err != nil {
 		return false, err
 	}
 	// Only an initial member has a name before it has published itself.
@@ -92,7 +92,7 @@ func (m *memberRole) secureNewCluster(ctx context.Context) (bool, error) {
 	if err != nil {
 		return false, fmt.Errorf("hash the root password: %w", err)
 	}
-	if err := proposeUntilApplied(ctx, m.logger, func(ctx context.Context) error { return m.enableAuth(ctx, hash) }); err != nil {
+	if err := retryUntilDone(ctx, m.logger, func(ctx context.Context) error { return m.enableAuth(ctx, hash) }); err != nil {
 		return false, fmt.Errorf("enable authentication: %w", err)
 	}
 	stored, _ := m.replica.View().Users.Password(auth.Root)

@@ -38,7 +38,7 @@ type Result struct {
 // renewal is one run of Renew.
 type renewal struct {
 	*Dir
-	// root confines all file access, because the directory belongs to the application's user, who is less privileged
+	// root confines all file access, because the directory belongs to the application's account, which is less privileged
 	// than this process.
 	root    *os.Root
 	timeout time.Duration // of each request
