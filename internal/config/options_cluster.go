@@ -174,8 +174,8 @@ func healingOptions(c *Config) []*option {
 			name: "leader-priority", value: number[uint]{&c.Healing.LeaderPriority}, defaultText: "1", accepts: "number",
 			flags: kvdOnly,
 			help: "Preference for this member as the leader. A leader transfers leadership to a healthy voter with a " +
-				"higher priority. A member with priority 0 is a tie-breaker: it leads only while no other voter can, " +
-				"and does not become a signer of the built-in CA.",
+				"higher priority. A member with priority 0 is a tie-breaker: it can win an election, but then transfers " +
+				"leadership as soon as such a voter is available. It does not become a signer of the built-in CA.",
 		},
 	}
 }

@@ -52,8 +52,9 @@ func proxyOptions(c *Config) []*option {
 		},
 		{
 			name: "proxy-cache-bytes", value: size{to: &c.Proxy.CacheBytes}, defaultText: "0", flags: kvdOnly,
-			help: "Size of the proxy's cache for serializable range responses. A response stays cached until a watch " +
-				"reports a change. Only requests without an authentication token use the cache. 0 disables the cache.",
+			help: "Size of the proxy's cache for serializable range responses. A response is cached for at most two seconds, " +
+				"and is dropped earlier if a key in its range changes. Only requests that have no authentication token " +
+				"and do not require a leader use the cache. 0 disables the cache.",
 		},
 		{
 			name: "proxy-resolver-prefix", value: text{&c.Proxy.ResolverPrefix}, flags: kvdOnly,
