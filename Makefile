@@ -400,7 +400,7 @@ image: release-files ## build the container image for ARCHES (amd64 arm64) into 
 DOCKER ?= docker
 .PHONY: compose-setup
 compose-setup: ## build the image, load it into DOCKER (docker), and create the secrets for packaging/containers/compose.yaml
-	$(if $(PACKAGED),,$(MAKE) image ARCHES=$(ARCH))
+	$(MAKE) image ARCHES=$(ARCH)
 	$(DOCKER) load -i $(DIST)/kvd-image-$(VERSION)-$(ARCH).tar
 	$(DOCKER) tag $(IMAGE):$(VERSION) localhost/kvd:example
 	packaging/containers/create-secrets
@@ -494,10 +494,15 @@ test-engines: system-packages ## run the examples in packaging/containers under 
 		$(GOTEST) -count=1 -timeout 40m -v ./system -hosts $(SYSTEM_TESTS)
 
 .PHONY: bench
-bench: build $(if $(BASE),bench-base) $(if $(PEERS),bench-peers) ## benchmark kvd against etcd, an earlier kvd with BASE=COMMIT, and ZooKeeper and NATS with PEERS=1; see test/bench
-	cd test && $(GO) build -o .cache/bin/etcd-for-bench go.etcd.io/etcd/server/v3 && \
+# Each server is built as its project releases it.
+bench: export BUILDFLAGS := -buildmode=pie
+bench: $(if $(BASE),bench-base) $(if $(PEERS),bench-peers) $(if $(APISERVER),test/.cache/peers/kube-apiserver)
+bench: ## benchmark kvd against etcd; BASE=COMMIT adds an earlier kvd, PEERS=1 ZooKeeper and NATS, APISERVER=1 kube-apiserver; see test/bench
+	$(MAKE) build
+	cd test && CGO_ENABLED=0 $(GO) build -o .cache/bin/etcd-for-bench go.etcd.io/etcd/server/v3 && \
 		$(GO) run ./bench -etcd .cache/bin/etcd-for-bench $(if $(BASE),-base .cache/base/bin/kvd) -kvd ../$(BIN)/kvd \
 		$(if $(PEERS),-zookeeper .cache/peers/zookeeper -nats .cache/peers/nats) \
+		$(if $(APISERVER),-kube-apiserver .cache/peers/kube-apiserver) \
 		-kvctl ../$(BIN)/kvctl -out .cache/results.json $(BENCHFLAGS)
 
 .PHONY: bench-peers

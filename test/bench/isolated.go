@@ -16,6 +16,7 @@ type isolatedWorkload struct {
 
 func isolatedWorkloads() []isolatedWorkload {
 	return []isolatedWorkload{
+		{clusterWorkload: clusterWorkload{apiServerName, underAPIServer}, members: clusterSize},
 		{clusterWorkload: clusterWorkload{kubernetesName, largeKubernetes().run}, members: clusterSize, tls: true},
 		{clusterWorkload: clusterWorkload{"memkubernetes", largeKubernetes().memory}, members: clusterSize, tls: true},
 		{clusterWorkload: clusterWorkload{lightKubernetesName, ordinaryKubernetes().runAtOwnPace}, members: clusterSize, tls: true},

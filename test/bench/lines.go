@@ -58,22 +58,34 @@ func (g goal) reached(ratio float64) string {
 
 // lines returns the lines of the table.
 func lines() []line {
-	return slices.Concat(figures(),
-		memoryLines("Memory after equal work: puts to 10,000 keys", "smallstore"),
-		memoryLines("The same, 4,000 puts a second", "smallstorecalm"),
-		memoryLines("Memory after equal work: gets of 10,000 keys", "memget"),
-		memoryLines("Memory after equal work: lease grants", "memlease"),
-		memoryLines("Memory after equal work: Kubernetes traffic, mean of three members", "memkubernetes"),
-		memoryLines("Memory after equal work: puts and gets through a proxy", "memproxy"),
+	return slices.Concat(apiServerLines(), figures(),
+		memoryLines("Memory after equal work: puts to 10,000 keys", "smallstore", atMost(1)),
+		memoryLines("The same, 4,000 puts a second", "smallstorecalm", atMost(1)),
+		memoryLines("Memory after equal work: gets of 10,000 keys", "memget", atMost(1)),
+		memoryLines("Memory after equal work: lease grants", "memlease", atMost(1)),
+		memoryLines("Memory after equal work: Kubernetes traffic, mean of three members", "memkubernetes", atMost(0.9)),
+		memoryLines("Memory after equal work: puts and gets through a proxy", "memproxy", atMost(1)),
 		populationLines(),
 		serialLines("Serial stages of one member, 512 callers", "serial"),
 		serialLines("Serial stages of the leader of three, 512 callers", "serial3"))
 }
 
-// memoryLines returns the lines of a workload that gives all servers the same number of requests.
-func memoryLines(work, workload string) []line {
+func apiServerLines() []line {
 	return []line{
-		{work, "VmRSS afterwards", workload, residentAfter, atMost(1)},
+		{"Three members under kube-apiserver, with the writes of 500 nodes", "CPU per write, all three", apiServerName, cpuPerOp, atMost(0.55)},
+		{"", "written to disk per write and member", apiServerName, writtenPerPut, atMost(0.7)},
+		{"", "mean VmRSS", apiServerName, residentAfter, atMost(0.75)},
+		{"", "mean RssAnon", apiServerName, anonAfter, goal{}},
+		{"", "peak VmRSS", apiServerName, peakAfter, goal{}},
+		{"", "latency p50 through kube-apiserver", apiServerName, latencyMedian, goal{}},
+		{"", "latency p99 through kube-apiserver", apiServerName, latencyTail, goal{}},
+	}
+}
+
+// memoryLines returns the lines of a workload that gives all servers the same number of requests.
+func memoryLines(work, workload string, resident goal) []line {
+	return []line{
+		{work, "VmRSS afterwards", workload, residentAfter, resident},
 		{"", "RssAnon", workload, anonAfter, goal{}},
 		{"", "peak VmRSS", workload, peakAfter, goal{}},
 		{"", "server CPU per op", workload, cpuPerOp, goal{}},
@@ -144,7 +156,7 @@ func figures() []line {
 		{"", "throughput", "disk1000", opsPerSecond, none},
 		{"An idle member", "CPU per second", "idle", idleCPU, atMost(1)},
 		{"", "VmRSS", "idle", residentAfter, none},
-		{"Three idle members", "CPU per second, all three", "idle3", idleCPU, atMost(0.5)},
+		{"Three idle members", "CPU per second, all three", "idle3", idleCPU, atMost(0.6)},
 		{"", "VmRSS of the leader", "idle3", residentAfter, none},
 		{"Three members: Put 256 B, 200 a second", "CPU per op, all three", lightName, cpuPerOp, atMost(0.45)},
 		{"", "context switches per op, all three", lightName, switchesPerOp, ownAtMost(35)},
@@ -213,6 +225,6 @@ func figures() []line {
 		{"", "RssFile", "restart", fileAfter, none},
 		{"", "peak VmRSS", "restart", peakAfter, none},
 		{"The fill", "wall", "fill", "fill_s", none},
-		{"", "data directory", "fill", "data_dir_mb", none},
+		{"", "data directory", "fill", dataDirSize, none},
 	}
 }

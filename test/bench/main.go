@@ -196,6 +196,9 @@ func (m *measurement) summary() string {
 	if m.Workload == transferName {
 		return m.transferSummary()
 	}
+	if m.Workload == apiServerName {
+		return m.Metrics.intervalSummary()
+	}
 	if rate, ok := m.Metrics[sustainedRate]; ok {
 		return fmt.Sprintf("%s with p99 %s", figure("_per_s", rate), figure("_us", m.Metrics[latencyTail]))
 	}

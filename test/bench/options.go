@@ -20,6 +20,9 @@ type options struct {
 	base            string // kvd's binary of an older commit, or empty
 	kvctl           string // the binary for the workload transfer, or empty
 	zookeeper, nats string // the peers; either may be empty
+	apiServer       string // kube-apiserver's binary, or empty
+	compaction      time.Duration
+	intervals       int
 	transferKeys    int
 	only            string
 	rounds          int
@@ -54,6 +57,9 @@ func parseOptions(args []string, output io.Writer) (options, error) {
 	f.StringVar(&o.kvctl, "kvctl", "", "kvctl's `binary`, which the workload transfer needs")
 	f.StringVar(&o.zookeeper, "zookeeper", "", "the `script` that test/zookeeper writes, for the peer workloads")
 	f.StringVar(&o.nats, "nats", "", "the NATS server's `binary`, for the peer workloads")
+	f.StringVar(&o.apiServer, "kube-apiserver", "", "kube-apiserver's `binary`, which the workload apiserver needs")
+	f.DurationVar(&o.compaction, "compaction", 30*time.Second, "kube-apiserver's compaction interval; its own default is 5m")
+	f.IntVar(&o.intervals, "intervals", 4, "compaction intervals that the workload apiserver lasts; the last one is its result")
 	f.IntVar(&o.transferKeys, "transfer-keys", 1_000_000, "keys of 256 B that kvctl exports and imports")
 	f.StringVar(&o.only, "only", "", "`names` of the workloads to run, with commas: "+strings.Join(workloadNames(), ","))
 	f.IntVar(&o.rounds, "rounds", 3, "how often each server is measured, in turn")
@@ -162,6 +168,9 @@ func (o *options) check(rest []string) error {
 	if o.transferKeys < 1 || o.kvctl == "" && slices.Contains(o.names(), transferName) {
 		faults = append(faults, errors.New("the workload transfer needs -kvctl and at least -transfer-keys 1"))
 	}
+	if o.intervals < 1 || o.compaction < time.Second || o.apiServer == "" && slices.Contains(o.names(), apiServerName) {
+		faults = append(faults, errors.New("the workload apiserver needs -kube-apiserver, and at least -intervals 1 and -compaction 1s"))
+	}
 	if o.zookeeper == "" && o.nats == "" && len(o.names()) > 0 && slices.ContainsFunc(peerWorkloadNames(), o.wants) {
 		faults = append(faults, errors.New("the peer workloads need -zookeeper or -nats"))
 	}
@@ -183,7 +192,7 @@ func (o *options) names() []string {
 
 func (o *options) wants(name string) bool {
 	names := o.names()
-	return len(names) == 0 || slices.Contains(names, name)
+	return len(names) == 0 && (name != apiServerName || o.apiServer != "") || slices.Contains(names, name)
 }
 
 // String lists the options that affect the results.
@@ -192,6 +201,9 @@ func (o *options) String() string {
 		o.rounds, o.duration, o.fillKeys, o.settle, o.kills, o.learnerMB, o.defragMB)
 	if o.turns > 1 {
 		s += fmt.Sprintf(", %d turns in a round", o.turns)
+	}
+	if o.apiServer != "" {
+		s += fmt.Sprintf(", kube-apiserver for %d compaction intervals of %v", o.intervals, o.compaction)
 	}
 	if o.profile != "" {
 		s += ", profiled"

@@ -161,7 +161,7 @@ func (t *restartTrial) run(ctx context.Context, f func(p *process) (metrics, err
 	if err != nil {
 		return nil, err
 	}
-	m["data_dir_mb"] = float64(bytes) / 1e6
+	m[dataDirSize] = float64(bytes) / 1e6
 	return m, nil
 }
 

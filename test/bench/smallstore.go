@@ -90,22 +90,38 @@ func (st *stage) memoryAfter(workload string, ops int64, m metrics) error {
 	if m["ops"] != float64(ops) {
 		return fmt.Errorf("only %.0f of %d operations completed", m["ops"], ops)
 	}
-	var mean memory
-	n := int64(len(st.servers()))
-	for _, p := range st.servers() {
-		mem, err := memoryOf(p.Pid())
+	samples, err := appendMemory(nil, st.servers())
+	if err != nil {
+		return err
+	}
+	m.addMeanMemory(samples)
+	st.profile.heap(st.process, workload)
+	return nil
+}
+
+// appendMemory appends a sample of each process.
+func appendMemory(samples []memory, ps []*process) ([]memory, error) {
+	for _, p := range ps {
+		sample, err := memoryOf(p.Pid())
 		if err != nil {
-			return err
+			return nil, err
 		}
-		mean.Resident += mem.Resident / n
-		mean.Anon += mem.Anon / n
-		mean.File += mem.File / n
-		mean.Peak += mem.Peak / n
+		samples = append(samples, sample)
+	}
+	return samples, nil
+}
+
+func (m metrics) addMeanMemory(samples []memory) {
+	var mean memory
+	n := int64(len(samples))
+	for _, sample := range samples {
+		mean.Resident += sample.Resident / n
+		mean.Anon += sample.Anon / n
+		mean.File += sample.File / n
+		mean.Peak += sample.Peak / n
 	}
 	m.addMemory(mean)
 	m[peakAfter] = float64(mean.Peak) / 1e6
-	st.profile.heap(st.process, workload)
-	return nil
 }
 
 // smallStores runs the small-store workloads on each subject in turn.
