@@ -162,7 +162,7 @@ const windowPing = "\x02\x04\x10\x10\x09\x0e\x07\x07"
 const (
 	// windowPingDelay is how long the acknowledgment of a windowPing is delayed on a quiet
 	// connection.
-	windowPingDelay = 50 * time.Millisecond
+	windowPingDelay = time.Second
 	// quietBytes is the amount of output that ends the delay early. When the client receives this
 	// much between a PING and its acknowledgment, it grows its windows once, from 64 KiB to 256
 	// KiB. That eliminates most of its WINDOW_UPDATE frames.

@@ -323,13 +323,13 @@ func (h *readHandoff) end(began uint64) bool { return h.seq.CompareAndSwap(began
 func (h *readHandoff) check(r *reader) {
 	now := h.seq.Load()
 	switch {
-	case now != h.seenSeq:
-		h.seenSeq = now
 	case now%2 == 0: // the goroutine is waiting for input, so the timer can stop
 		h.timerSet.Store(false)
 		if h.seq.Load() == now || !h.timerSet.CompareAndSwap(false, true) {
 			return
 		}
+	case now != h.seenSeq:
+		h.seenSeq = now
 	case h.end(now):
 		r.server.running.Go(r.read)
 	}

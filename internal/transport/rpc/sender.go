@@ -191,12 +191,13 @@ func (p *SendPool) enqueue(s *Sender) {
 	}
 	g.streams = append(g.streams, s)
 	p.waiting++
-	if n := len(p.workers); n == 0 || p.waiting > n*streamsPerWorker && n < runtime.GOMAXPROCS(0) {
+	n := len(p.workers)
+	if n == 0 || p.waiting > n*streamsPerWorker && n < runtime.GOMAXPROCS(0) {
 		w := &sendWorker{}
 		p.workers = append(p.workers, w)
 		go p.work(w)
 	}
-	if !p.watching {
+	if n > 0 && !p.watching { // A stream that has the pool to itself can delay no other.
 		p.watching = true
 		firstCheck := clock.UntilPoll(maxSendWait)
 		if p.watchdog == nil {

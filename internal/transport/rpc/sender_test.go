@@ -178,6 +178,22 @@ func TestNoStreamWaitsLongForABlockedOne(t *testing.T) {
 	})
 }
 
+func TestBlockedStreamIsDetectedWhenAnotherArrives(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var p SendPool
+		release, served := make(chan struct{}), make(chan struct{})
+		defer close(release)
+		join(&p, 0, func() { <-release }).Ready()
+		time.Sleep(time.Minute)
+		began := time.Now()
+		join(&p, 1, func() { close(served) }).Ready()
+		<-served
+		if took := time.Since(began); took > 2*maxSendWait {
+			t.Errorf("the second stream waited for %v", took)
+		}
+	})
+}
+
 // One stream flushes the connection after all streams have had their turns. If the flush blocks,
 // other connections continue.
 func TestConnectionIsFlushedOncePerGroup(t *testing.T) {
