@@ -226,8 +226,9 @@ func (m *Machine) PendingHash() *mvcc.CompactionHasher { return m.keys.PendingHa
 // FinishHash stores a completed hash.
 func (m *Machine) FinishHash(h *mvcc.CompactionHasher) { m.keys.FinishHash(h) }
 
-// Tidy keeps the value cache within its budget and the index small. It must be called regularly.
-func (m *Machine) Tidy() { m.keys.Tidy() }
+// Tidy keeps the value cache within its budget and the index small. It must be called regularly,
+// and more often while it reports that it is busy.
+func (m *Machine) Tidy() (isBusy bool) { return m.keys.Tidy() }
 
 // InvalidateViews makes key reads on all existing views return mvcc.ErrViewTooOld. It is called
 // when a machine that was loaded from another database replaces this one.

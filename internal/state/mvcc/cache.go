@@ -16,6 +16,10 @@ const installedEntryBytes = 192
 // write-only workload does not fill the cache.
 const unreadShare = 4
 
+// largeValueBytes is the size above which a value is cached only if it is read repeatedly. The page cache holds a
+// copy anyway, and kube-apiserver reads most of its objects only once.
+const largeValueBytes = 1 << 10
+
 // admitOneIn is the admission rate of a full cache: it keeps one in this many of the values that
 // readers load. A frequently read value is soon admitted. Admitting a value that is read only once
 // would waste a keyEntry, evict another value, and require the key to be packed again.
@@ -53,7 +57,11 @@ func cost(r *record) int64 {
 
 // add adds a record whose row has just reached the disk.
 func (c *cache) add(r *record) {
-	if r.kv() != nil {
+	switch {
+	case r.kv() == nil:
+	case r.kvSize > largeValueBytes && !r.accessed.Load():
+		r.dropKV()
+	default:
 		c.used.Add(cost(r))
 		c.unreadCost += cost(r)
 		c.unread.push(r)

@@ -119,6 +119,33 @@ func TestCachePrefersValuesThatWereRead(t *testing.T) {
 	}
 }
 
+func TestLargeValueIsCachedAtItsSecondRead(t *testing.T) {
+	disk := memstore.New()
+	k := newKeyspace(Options{CacheBytes: 1 << 20}, disk.Read)
+	k.hashIndex = newHashIndex(maphash.MakeSeed(), 0)
+	key := []byte("k")
+	put := func() {
+		w := k.Begin()
+		w.Put(key, make([]byte, 2*largeValueBytes), 0)
+		w.End()
+		rows := k.Batch()
+		k.SetBatch(&store.Batch{})
+		testkit.Must(t, disk.Commit(store.ConsistentIndex{Index: uint64(k.Revision())}, rows))
+		k.MarkStored(k.Revision())
+	}
+	get := func() { testkit.Value(k.View().Range(Query{Span: Span{Key: key}}))(t) }
+	for i, step := range []struct {
+		do               func()
+		isCached, isBusy bool
+	}{{put, false, false}, {get, false, false}, {get, true, true}, {put, true, false}} {
+		step.do()
+		isCached, isBusy := k.hashIndex.find(key).newest.Load().kv() != nil, k.Tidy()
+		if used := k.cache.used.Load(); isCached != step.isCached || (used != 0) != isCached || isBusy != step.isBusy {
+			t.Errorf("step %d: cached %t with %d bytes and busy %t, want %t and %t", i, isCached, used, isBusy, step.isCached, step.isBusy)
+		}
+	}
+}
+
 // A key that is read and then changed, as Kubernetes does, is likely to be read again.
 func TestCacheKeepsNewValuesOfKeysThatWereRead(t *testing.T) {
 	const keys, size = 1000, 1000

@@ -230,11 +230,15 @@ func (k *Keyspace) moveToHistory(e *keyEntry, r *record) {
 	}
 }
 
-// Tidy shrinks the value cache to its budget and performs one step of key packing.
-func (k *Keyspace) Tidy() {
-	k.packing.candidates += k.cache.evict()
+// Tidy shrinks the value cache to its budget and performs one step of key packing. It reports whether
+// readers have added anything since the last call, or packing is unfinished.
+func (k *Keyspace) Tidy() (isBusy bool) {
+	restored := k.cache.evict()
+	k.packing.candidates += restored
+	hasSuggestions := k.hashIndex.suggestedCount.Load() > 0
 	k.indexSuggested()
 	k.packStep()
+	return restored > 0 || hasSuggestions || k.packing.running
 }
 
 // recentIndex returns the position in recent of the first revision at or after rev.

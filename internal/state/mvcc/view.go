@@ -139,7 +139,8 @@ func (r *valueReader) kv(rec *record) ([]byte, error) {
 }
 
 func (r *valueReader) load(rec *record) ([]byte, error) {
-	if !rec.accessed.Load() {
+	isFirstRead := !rec.accessed.Load()
+	if isFirstRead {
 		rec.accessed.Store(true)
 	}
 	if kv := rec.kv(); kv != nil {
@@ -166,7 +167,11 @@ func (r *valueReader) load(rec *record) ([]byte, error) {
 		return nil, fmt.Errorf("read values: revision %v is in the index but has no row in the database: "+
 			"the database file is damaged; restore it from a snapshot or another member", rec.revision())
 	}
-	kv := r.view.cache.restore(rec, value)
+	var kv []byte
+	// The record of a packed key is the reader's own, so it cannot tell of an earlier read.
+	if len(value) <= largeValueBytes || !isFirstRead || rec.kind == copied {
+		kv = r.view.cache.restore(rec, value)
+	}
 	if kv == nil {
 		kv = r.slab.copy(value)
 	}
