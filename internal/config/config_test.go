@@ -266,6 +266,16 @@ func TestFlagsAreParsedLikeEtcd(t *testing.T) {
 	}
 }
 
+func TestExplicitFlushIntervalIsALimit(t *testing.T) {
+	for flag, want := range map[string]time.Duration{
+		"--name=a": time.Second, "--backend-batch-interval=0": time.Second, "--flush-interval=100ms": 0, "--backend-batch-interval=100ms": 0,
+	} {
+		if got := mustLoad(t, sources{args: []string{flag}}).MaxFlushDelay(); got != want {
+			t.Errorf("with %s, a flush may be postponed for %v, want %v", flag, got, want)
+		}
+	}
+}
+
 func TestHelpAndVersionFlagsAreRecognized(t *testing.T) {
 	for _, args := range [][]string{{"-h"}, {"--help"}, {"--name", "a", "-help"}, {"--nonsense", "-h"}} {
 		if _, err := (sources{args: args}).load(); !errors.Is(err, ErrHelp) {

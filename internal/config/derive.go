@@ -249,6 +249,15 @@ func (l *loader) deriveBounds() {
 	}
 }
 
+// MaxFlushDelay returns how long a flush may be postponed while small changes keep arriving. It is 0 if the flush
+// interval is set, because that is then a limit.
+func (c *Config) MaxFlushDelay() time.Duration {
+	if c.Given("flush-interval") || c.legacy.batchInterval > 0 {
+		return 0
+	}
+	return time.Second
+}
+
 // deriveFlush applies backend-batch-interval, which is etcd's name for flush-interval.
 func (l *loader) deriveFlush() {
 	c := l.config

@@ -50,8 +50,8 @@ func LoadAsEtcd(args, environ []string, readFile ReadFile) (*Config, error) {
 
 // usesKvdFile reports whether a TOML file is named or, in the absence of any ETCD_ variable, the default
 // file exists. A host with such a file relies on kvd's rules, even if it starts kvd through a link
-// named etcd. A Kubernetes Service's variables count only beside flags: such a member has always had
-// etcd's rules, and the file would give it another data directory.
+// named etcd. The variables of a Kubernetes Service count only if flags are given too. Such a member
+// has always had etcd's rules, and the file would give it another data directory.
 func (l *loader) usesKvdFile(read ReadFile, line commandLine, environ []string) bool {
 	name, given := line.last("config-file")
 	name = cmp.Or(name, l.getenv("KVD_CONFIG_FILE"))

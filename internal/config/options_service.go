@@ -195,11 +195,12 @@ func extensionOptions(c *Config) []*option {
 		{
 			name: "value-cache-bytes", value: size{&c.Store.ValueCacheBytes, false}, defaultText: "64MiB", flags: kvdOnly,
 			help: "Size of the cache for the latest values of keys. Values that were written but not yet read use at " +
-				"most 25% of the cache. 0 disables the cache.",
+				"most 25% of the cache, and are not cached if they exceed 1KiB. 0 disables the cache.",
 		},
 		{
 			name: "flush-interval", value: duration{&c.Store.FlushInterval}, defaultText: "100ms", flags: kvdOnly,
 			help: "Maximum time that changes stay in memory before they are flushed to the database. " +
+				"If it is not set, a steady stream of small changes may wait for up to 1s, which saves disk writes. " +
 				"It does not affect durability, because acknowledged writes are already in the WAL.",
 		},
 		{

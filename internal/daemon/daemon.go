@@ -21,7 +21,7 @@
 //  2. Package bootstrap opens the data directory, or creates a new member in it.
 //  3. A member that has data compares it with that of the running members.
 //  4. The replica, the watch hub and the transport start, and the member serves peers and clients.
-//     Until there is a leader, requests wait or are rejected, and /readyz reports why.
+//     Until it has caught up, the API's start gate holds or rejects requests, and /readyz reports why.
 //  5. The member publishes its name and URLs through Raft. Once that entry is applied, the member
 //     logs that it is ready and notifies systemd.
 //

@@ -132,6 +132,7 @@ func (s *settings) replicaOptions() replica.Options {
 		PreVote:          c.Raft.PreVote,
 		MaxRequestBytes:  int(c.Limits.RequestBytes),
 		FlushInterval:    c.Store.FlushInterval,
+		MaxFlushDelay:    c.MaxFlushDelay(),
 		FlushBytes:       int(limit.Budget(4<<20, 4*memlimit.PendingDivisor)),
 		PendingBytes:     int(limit.Budget(64<<20, memlimit.PendingDivisor)),
 		QueueBytes:       int(limit.Budget(512<<20, memlimit.QueueDivisor)),

@@ -19,9 +19,6 @@ import (
 	"kvd/internal/storage/wal"
 )
 
-// tidyInterval is how often the state machine trims its caches.
-const tidyInterval = 100 * time.Millisecond
-
 // decodeSlots is the number of entries per batch that are decoded without allocating a state.Slot.
 const decodeSlots = 256
 
@@ -145,10 +142,8 @@ func (a *applier) run() error {
 				a.failed = a.finishHash(done)
 			}
 		case <-tidy:
-			tidy = clock.NextPoll(tidyInterval)
 			if a.lockMachine() {
-				a.reportStored()
-				a.machine.Tidy()
+				tidy = clock.NextPoll(a.tidy())
 			}
 		}
 	}
@@ -296,8 +291,11 @@ func (a *applier) publish() *state.View {
 
 func (a *applier) setView(view *state.View) {
 	a.assertLogged(view.Applied)
-	a.view.Store(view)
+	previous := a.view.Swap(view)
 	a.applied.Store(view.Applied)
+	if !view.SameMetadata(previous) {
+		close(*a.metadataChanged.Swap(new(make(chan struct{}))))
+	}
 	a.metrics.applied.Set(float64(view.Applied))
 }
 
@@ -427,14 +425,6 @@ func (a *applier) collect(i int, out state.Outcome) {
 		a.awaitingSweep = append(a.awaitingSweep, result)
 	default:
 		a.completed = append(a.completed, result)
-	}
-}
-
-// reportStored tells the state machine the newest revision that is in the store.
-func (a *applier) reportStored() {
-	if stored := a.flusher.revision.Load(); stored > a.stored {
-		a.stored = stored
-		a.machine.MarkStored(stored)
 	}
 }
 

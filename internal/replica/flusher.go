@@ -22,6 +22,10 @@ const purgeInterval = 30 * time.Second
 // last leaf page.
 const minFlushRows = 16
 
+// smallCommitBytes is the size of rows below which a commit may be postponed. Regardless of its
+// rows, a commit takes two syncs and rewrites about 30 kB of pages.
+const smallCommitBytes = 256 << 10
+
 // flusher commits rows to the store in the background, after the commands that changed them have
 // been acknowledged. Only the flusher commits to the store and opens copies of it. It also saves
 // the Raft snapshots, which must never be ahead of the store.
@@ -51,8 +55,14 @@ type flusher struct {
 
 	committed *state.View // the state that is in the store
 	snapshot  uint64      // index of the last snapshot recorded in the WAL
-	timer     *time.Timer
-	armed     bool
+	timer     flushTimer
+}
+
+// flushTimer measures the flush intervals for which the pending rows have waited.
+type flushTimer struct {
+	*time.Timer
+	began   time.Time // of the first interval; zero while the timer is stopped
+	batches int       // pending at the start of the current interval
 }
 
 // flushTask is a function that the flusher runs once everything queued before it is committed.
@@ -178,9 +188,8 @@ func (f *flusher) requestSnapshot() {
 func (f *flusher) run() error {
 	defer close(f.ended)
 	defer f.failTasks()
-	f.timer = time.NewTimer(f.options.FlushInterval)
+	f.timer = flushTimer{Timer: time.NewTimer(f.options.FlushInterval), began: time.Now()}
 	defer f.timer.Stop()
-	f.armed = true
 	purge := time.NewTicker(purgeInterval)
 	defer purge.Stop()
 	var tasks []flushTask
@@ -189,8 +198,7 @@ func (f *flusher) run() error {
 		select {
 		case <-f.queue.wake:
 		case <-f.timer.C:
-			f.armed = false
-			due = true
+			due = !f.postpone()
 		case <-purge.C:
 			if err := f.purge(); err != nil {
 				return err
@@ -209,6 +217,22 @@ func (f *flusher) run() error {
 	}
 }
 
+// postpone starts another flush interval if the commit is small and still growing, and nothing depends on it. It
+// reports whether it did. "The lag of the database" in DESIGN.md has the reasons.
+func (f *flusher) postpone() bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	remaining := f.options.MaxFlushDelay - time.Since(f.timer.began)
+	isGrowing := len(f.rows) > f.timer.batches
+	sweepWaits := f.view.Swept < f.view.Keys.Compacted() || f.view.Keys.Unsettled()
+	if remaining <= 0 || !isGrowing || f.bytes >= smallCommitBytes || sweepWaits || !f.view.SameMetadata(f.committed) {
+		return false
+	}
+	f.timer.batches = len(f.rows)
+	f.timer.Reset(min(f.options.FlushInterval, remaining))
+	return true
+}
+
 // failTasks fails the queued tasks with ErrStopped.
 func (f *flusher) failTasks() {
 	f.cancelTasks()
@@ -221,17 +245,18 @@ func (f *flusher) failTasks() {
 func (f *flusher) commitAndRun(tasks []flushTask, now bool) error {
 	f.mu.Lock()
 	now = now || f.longLog(f.view) || f.urgent || len(tasks) > 0
-	waits := len(f.rows) > 0
+	batches := len(f.rows)
 	f.mu.Unlock()
 	if !now {
-		if waits && !f.armed {
+		if batches > 0 && f.timer.began.IsZero() {
 			f.timer.Reset(f.options.FlushInterval)
-			f.armed = true
+			f.timer.began = time.Now()
+			f.timer.batches = batches
 		}
 		return nil
 	}
 	f.timer.Stop() // this commit covers the timer's rows; the next row wakes the flusher
-	f.armed = false
+	f.timer.began = time.Time{}
 	err := f.commit()
 	for _, t := range tasks {
 		if err != nil {

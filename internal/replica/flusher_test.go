@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/membershippb"
 	"go.etcd.io/raft/v3/raftpb"
 
@@ -43,6 +44,102 @@ func TestLargeValuesAreCommittedInBatchesAndLeaveMemory(t *testing.T) {
 			t.Errorf("the log keeps %d bytes in memory", kept)
 		}
 	})
+}
+
+// startPostponing starts a member that postpones small commits, as the daemon does by default.
+func (h *testMember) startPostponing(t *testing.T) *runningMember {
+	h.options.MaxFlushDelay = time.Second
+	r := h.start(t)
+	r.mustPut("k", "v")
+	time.Sleep(time.Second)
+	return r
+}
+
+const tricklePause = 7 * time.Millisecond
+
+// trickleUntil puts small values until a condition holds, and returns how long that took.
+func (r *runningMember) trickleUntil(holds func() bool) time.Duration {
+	began := time.Now()
+	for ; !holds() && time.Since(began) < time.Minute; time.Sleep(tricklePause) {
+		r.mustPut("k", "v")
+	}
+	return time.Since(began)
+}
+
+func TestOnlySmallCommitsOfKeysArePostponed(t *testing.T) {
+	const interval = 100 * time.Millisecond
+	put := func(size int) *state.Request {
+		return &state.Request{Put: &pb.PutRequest{Key: []byte("first"), Value: make([]byte, size)}}
+	}
+	for name, c := range map[string]struct {
+		first *state.Request
+		want  time.Duration
+	}{
+		"a small value":  {put(100), time.Second},
+		"a large value":  {put(smallCommitBytes), interval},
+		"a compaction":   {&state.Request{Compaction: &pb.CompactionRequest{Revision: 3}}, interval},
+		"a role":         {&state.Request{AuthRoleAdd: &pb.AuthRoleAddRequest{Name: "app"}}, interval},
+		"the membership": {setVersion("3.7.0"), interval},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				r := newTestMember(t).startPostponing(t)
+				r.mustPut("k", "v")
+				testkit.Value(r.Propose(t.Context(), c.first, nil))(t)
+				first := r.View().Applied
+				if took := r.trickleUntil(func() bool { return r.Status().Stored >= first }); took < c.want || took > c.want+tricklePause {
+					t.Errorf("it was committed after %v, want %v", took, c.want)
+				}
+			})
+		})
+	}
+}
+
+func TestPostponedRowsCountAndSurviveACrash(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := newTestMember(t)
+		r := h.startPostponing(t)
+		stored := r.Status().Stored
+		const puts = 70
+		r.trickleUntil(func() bool { return r.View().Applied == stored+puts })
+		if r.Status().Stored != stored || r.Pending() < puts {
+			t.Errorf("entry %d is stored and %d bytes count toward the quota, want entry %d and all puts", r.Status().Stored, r.Pending(), stored)
+		}
+		crashed := h.clone(t)
+
+		time.Sleep(2 * r.options.FlushInterval)
+		if s := r.Status(); s.Stored != s.Applied {
+			t.Errorf("two intervals after the last put, the file has entry %d of %d", s.Stored, s.Applied)
+		}
+		if got, want := crashed.start(t).mustPut("k", "v"), r.mustPut("k", "v"); got != want {
+			t.Errorf("the next revision after a crash is %d, want %d", got, want)
+		}
+	})
+}
+
+func TestFaultyDatabaseIsDetectedWhileCommitsArePostponed(t *testing.T) {
+	for name, c := range map[string]struct {
+		commit, within time.Duration
+		holds          func(DiskCondition) bool
+	}{
+		"slow": {150 * time.Millisecond, 7 * time.Second, func(d DiskCondition) bool { return d.Slow }},
+		"hung": {20 * time.Second, 11200 * time.Millisecond, func(d DiskCondition) bool { return d.Hung > 0 }},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				h := newTestMember(t)
+				h.options.Heartbeat, h.options.Election = 100*time.Millisecond, time.Second
+				var delay atomic.Int64
+				h.store.OnCommit = func(store.CommitTimes) { time.Sleep(time.Duration(delay.Load())) }
+				r := h.startPostponing(t)
+				delay.Store(int64(c.commit))
+				defer delay.Store(0)
+				if took := r.trickleUntil(func() bool { return c.holds(r.Status().Condition.Database) }); took > c.within {
+					t.Errorf("the symptom took %v, want at most %v", took, c.within)
+				}
+			})
+		})
+	}
 }
 
 func TestBuffersFitTheirProposals(t *testing.T) {

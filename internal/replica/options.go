@@ -26,6 +26,8 @@ type Options struct {
 	FlushInterval time.Duration // how long rows wait for a commit to the store; default 100 ms
 	FlushBytes    int           // pending bytes that trigger an early commit (see minFlushRows); default 4 MiB
 	PendingBytes  int           // pending bytes at which the applier blocks; default 64 MiB
+	// MaxFlushDelay is how long a small commit may be postponed while rows keep arriving. By default, none is.
+	MaxFlushDelay time.Duration
 
 	QueueBytes int // limit on pending proposals, and separately on queued entries from peers; default 512 MiB
 

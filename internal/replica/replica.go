@@ -64,6 +64,8 @@ type published struct {
 	// switching is set while view is invalid because a snapshot replaces it, and is then closed. That
 	// involves no I/O.
 	switching atomic.Pointer[chan struct{}]
+	// metadataChanged is replaced and closed after each change; see MetadataChanged.
+	metadataChanged atomic.Pointer[chan struct{}]
 }
 
 // Replica is this member's copy of the data.
@@ -130,6 +132,7 @@ func New(o Options, deps Dependencies) (*Replica, error) {
 		ids:         NewIDs(deps.Member, time.Now()), inbox: newInbox(o.QueueBytes),
 	}
 	r.view.Store(deps.Machine.View())
+	r.metadataChanged.Store(new(make(chan struct{})))
 	var core *Core
 	err := catchRegression(func() (err error) {
 		core, err = NewCore(CoreOptions{
@@ -168,6 +171,10 @@ func (r *Replica) View() *state.View {
 	}
 	return r.view.Load()
 }
+
+// MetadataChanged returns a channel that is closed once View differs from the current view by state.View.SameMetadata.
+// To miss no change, call it before View.
+func (r *Replica) MetadataChanged() <-chan struct{} { return *r.metadataChanged.Load() }
 
 func (r *Replica) wakeLoop() { r.inbox.signal() }
 

@@ -221,6 +221,28 @@ func TestBacklogThatWasLeftOnDiskIsApplied(t *testing.T) {
 	})
 }
 
+func TestMetadataChangesAreSignaledButPutsAreNot(t *testing.T) {
+	r := newTestMember(t).start(t)
+	r.mustPut("k", "v")
+	for _, request := range []*state.Request{
+		{Put: &pb.PutRequest{Key: []byte("k")}},
+		setVersion("3.7.0"),
+		{Alarm: &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_CORRUPT}},
+	} {
+		changed := r.MetadataChanged()
+		testkit.Value(r.Propose(t.Context(), request, nil))(t)
+		isSignaled := false
+		select {
+		case <-changed:
+			isSignaled = true
+		default:
+		}
+		if want := request.Put == nil; isSignaled != want {
+			t.Errorf("%v: signaled is %t, want %t", request, isSignaled, want)
+		}
+	}
+}
+
 func TestPutIsReadBack(t *testing.T) {
 	r := newTestMember(t).start(t)
 	if rev := r.mustPut("k", "v"); rev != 2 {

@@ -113,6 +113,31 @@ func (a *applier) pauseAfter(took time.Duration) time.Duration {
 	return min(max(pauseFactor*took, pause), maxPauseMultiple*pause)
 }
 
+// The state machine trims its caches after each commit. For what readers add, it also does so every tidyInterval,
+// or every idleTidyInterval if it last found nothing to do.
+const (
+	tidyInterval     = 100 * time.Millisecond
+	idleTidyInterval = time.Second
+)
+
+// tidy trims the caches, and returns the interval for the next call.
+func (a *applier) tidy() time.Duration {
+	isBusy := a.machine.Tidy()
+	a.reportStored()
+	if isBusy {
+		return tidyInterval
+	}
+	return idleTidyInterval
+}
+
+// reportStored tells the state machine the newest revision that is in the store.
+func (a *applier) reportStored() {
+	if stored := a.flusher.revision.Load(); stored > a.stored {
+		a.stored = stored
+		a.machine.MarkStored(stored)
+	}
+}
+
 // backgroundHasher computes compaction hashes on a separate goroutine, one at a time. A hash reads the whole
 // store, and the applier must not wait for those disk reads.
 type backgroundHasher struct {

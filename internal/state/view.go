@@ -2,6 +2,7 @@ package state
 
 import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"slices"
 
 	"kvd/internal/state/auth"
 	"kvd/internal/state/lease"
@@ -23,6 +24,11 @@ type View struct {
 
 	counts Counts // excludes the reads that views serve
 	reads  *readCounts
+}
+
+// SameMetadata reports whether two views have the same term, membership, users and alarms.
+func (v *View) SameMetadata(other *View) bool {
+	return v.Term == other.Term && v.Members == other.Members && v.Users == other.Users && slices.Equal(v.Alarms, other.Alarms)
 }
 
 // View returns the current state. It is cheap; the applier takes a view after each batch of

@@ -52,15 +52,16 @@ type fakeMember struct {
 	machine *state.Machine
 	disk    *memstore.Store
 	view    *state.View
-	version string // the version that it reports; if empty, it does not respond
-	asleep  bool   // applies nothing
-	etcd    bool   // reports no history
-	copied  bool   // reports that it is an unverified copy
-	silent  bool   // does not respond to hash requests
-	hang    bool   // blocks every request until it is canceled
-	stale   uint64 // The status reports this term instead.
-	refused error  // the error of the last applied entry
-	deaf    int    // number of proposals that commit but are reported as timed out
+	version string        // the version that it reports; if empty, it does not respond
+	asleep  bool          // applies nothing
+	etcd    bool          // reports no history
+	copied  bool          // reports that it is an unverified copy
+	silent  bool          // does not respond to hash requests
+	hang    bool          // blocks every request until it is canceled
+	stale   uint64        // The status reports this term instead.
+	refused error         // the error of the last applied entry
+	changed chan struct{} // for MetadataChanged
+	deaf    int           // number of proposals that commit but are reported as timed out
 }
 
 // newCluster returns a cluster of the members 1 to n, which are voters unless they are listed.
@@ -172,7 +173,11 @@ func (f *fakeMember) done(out state.Outcome) {
 			f.c.t.Error(err)
 		}
 	}
-	f.view = f.machine.View()
+	previous := f.view
+	if f.view = f.machine.View(); f.changed != nil && !f.view.SameMetadata(previous) {
+		close(f.changed)
+		f.changed = nil
+	}
 }
 
 // elect makes a member the leader of a new term, whose first entry is empty.
@@ -238,6 +243,15 @@ func (f *fakeMember) View() *state.View {
 	f.c.mu.Lock()
 	defer f.c.mu.Unlock()
 	return f.view
+}
+
+func (f *fakeMember) MetadataChanged() <-chan struct{} {
+	f.c.mu.Lock()
+	defer f.c.mu.Unlock()
+	if f.changed == nil {
+		f.changed = make(chan struct{})
+	}
+	return f.changed
 }
 
 func (f *fakeMember) Status() replica.Status {
@@ -410,7 +424,7 @@ func wantAlarms(t *testing.T, c *cluster, want ...member.ID) {
 }
 
 // reactionTime is longer than a leader takes to notice a change.
-const reactionTime = 2 * pollInterval
+const reactionTime = 200 * time.Millisecond
 
 // countingPeers counts the hash requests to members.
 type countingPeers struct {

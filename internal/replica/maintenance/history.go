@@ -101,9 +101,10 @@ func bracketed(h member.History) string {
 }
 
 const (
-	historyInterval = time.Second      // interval between the checks of a HistoryWatch
-	historyTimeout  = 3 * time.Second  // timeout for a report
-	warnInterval    = 30 * time.Second // interval between repeated warnings
+	maxBootstrapPause = 100 * time.Millisecond // between checks whether the initial membership is applied
+	historyInterval   = time.Second            // interval between the checks of a HistoryWatch
+	historyTimeout    = 3 * time.Second        // timeout for a report
+	warnInterval      = 30 * time.Second       // interval between repeated warnings
 )
 
 // HistoryWatch stops a member whose data has diverged from its cluster's. A member calls CheckStart
@@ -133,7 +134,7 @@ func (w *HistoryWatch) CheckInitialMembers(ctx context.Context) error {
 	// An initial member has the bootstrap entries in its log, and waits as long as it takes to
 	// apply them. A joining member may not receive them for a long time, so its wait is limited.
 	end := time.Now().Add(historyTimeout)
-	for pause := time.Millisecond; w.bootstrapPending(); pause = min(2*pause, pollInterval) {
+	for pause := time.Millisecond; w.bootstrapPending(); pause = min(2*pause, maxBootstrapPause) {
 		committed := w.Member.Status().Commit >= w.History().Origin.Index
 		if !committed && time.Now().After(end) || clock.Sleep(ctx, pause) != nil {
 			return nil

@@ -24,7 +24,6 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"kvd/internal/base/clock"
 	"kvd/internal/doctor/notice"
 	"kvd/internal/replica"
 	"kvd/internal/state"
@@ -35,6 +34,8 @@ import (
 // Member is the interface to this member's replica. All methods must be safe for concurrent use.
 type Member interface {
 	View() *state.View
+	// MetadataChanged returns a channel that is closed when the term, membership or alarms of View next change.
+	MetadataChanged() <-chan struct{}
 	Status() replica.Status
 	// Propose appends a command to the Raft log and returns when it is applied.
 	Propose(ctx context.Context, request *state.Request, raw []byte) (any, error)
@@ -181,7 +182,7 @@ func New(o Options, deps Dependencies) (*Manager, error) {
 		agreed: make(chan struct{}),
 	}
 	m.versions = &versionTracker{
-		env: e, nudged: make(chan struct{}, 1), changed: make(chan struct{}, 1),
+		env: e, nudged: make(chan struct{}, 1),
 		agree: sync.OnceFunc(func() { close(m.agreed) }), logged: logOnce{},
 	}
 	return m, nil
@@ -190,13 +191,8 @@ func New(o Options, deps Dependencies) (*Manager, error) {
 // Nudge makes the leader check the cluster version now, instead of at its next interval. It is safe
 // for concurrent use.
 func (m *Manager) Nudge() {
-	wake(m.versions.nudged)
-	wake(m.versions.changed)
-}
-
-func wake(c chan struct{}) {
 	select {
-	case c <- struct{}{}:
+	case m.versions.nudged <- struct{}{}:
 	default: // a wakeup is already pending
 	}
 }
@@ -236,17 +232,17 @@ func (m *Manager) Run(ctx context.Context) error {
 	return nil
 }
 
-// observe polls the member's view and reports changes to alarms and to the cluster version.
+// observe reports changes to alarms and to the cluster version.
 func (m *Manager) observe(ctx context.Context) {
 	for {
+		changed := m.env.Member.MetadataChanged()
 		v := m.env.Member.View()
 		m.checks.observe(v)
 		m.versions.observe(v)
 		select {
 		case <-ctx.Done():
 			return
-		case <-clock.NextPoll(pollInterval):
-		case <-m.versions.changed:
+		case <-changed:
 		}
 	}
 }

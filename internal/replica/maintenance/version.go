@@ -15,14 +15,9 @@ import (
 	"kvd/internal/state/member"
 )
 
-const (
-	// pollInterval is how often the tasks poll the replica, for example to notice that this member
-	// has become the leader.
-	pollInterval = 100 * time.Millisecond
-	// retryInterval replaces VersionInterval while the cluster version is unset or minVersion,
-	// which means that some member is still starting.
-	retryInterval = 500 * time.Millisecond
-)
+// retryInterval replaces VersionInterval while the cluster version is unset or minVersion,
+// which means that some member is still starting.
+const retryInterval = 500 * time.Millisecond
 
 // minVersion is the initial cluster version if some member's version is unknown.
 var minVersion = member.Version{Major: 3}
@@ -30,11 +25,10 @@ var minVersion = member.Version{Major: 3}
 // versionTracker maintains the cluster version, and ends a completed downgrade.
 type versionTracker struct {
 	env
-	nudged  chan struct{}  // capacity 1; triggers a check of the members' versions
-	changed chan struct{}  // capacity 1; triggers Manager.observe
-	agree   func()         // closes Manager.agreed; idempotent
-	logged  logOnce        // owned by run
-	seen    member.Version // owned by observe
+	nudged chan struct{}  // capacity 1; triggers a check of the members' versions
+	agree  func()         // closes Manager.agreed; idempotent
+	logged logOnce        // owned by run
+	seen   member.Version // owned by observe
 	// lowered means that this process has seen a downgrade lower the version. It lets the leader restore
 	// the version if Manager.RestoreVersion could not. It is owned by run.
 	lowered bool
@@ -62,34 +56,36 @@ func (t *versionTracker) observe(v *state.View) {
 // run maintains the cluster version while this member is the leader.
 func (t *versionTracker) run(ctx context.Context) {
 	var led uint64
-	var next time.Time
-	for {
-		now := false
+	var next <-chan time.Time
+	for isDue := true; ; {
+		changed := t.Member.MetadataChanged()
+		members := t.Member.View().Members
+		t.lowered = isLowered(members) || t.lowered && members.ClusterVersion().Held()
+		if term := t.leading(); isDue || term != led {
+			led = term
+			if term != 0 {
+				t.agreeOnVersion(ctx)
+			}
+			next = time.After(t.interval())
+		}
+		isDue = true
 		select {
 		case <-ctx.Done():
 			return
 		case <-t.nudged:
-			now = true
-		case <-clock.NextPoll(pollInterval):
+		case <-next:
+		case <-changed:
+			isDue = false
 		}
-		members := t.Member.View().Members
-		t.lowered = isLowered(members) || t.lowered && members.ClusterVersion().Held()
-		term := t.leading()
-		if term == 0 {
-			led = 0
-			continue
-		}
-		if term == led && !now && time.Now().Before(next) {
-			continue
-		}
-		led = term
-		t.agreeOnVersion(ctx)
-		wait := t.options.VersionInterval
-		if t.Member.View().Members.ClusterVersion().Compare(minVersion) <= 0 {
-			wait = min(wait, retryInterval)
-		}
-		next = time.Now().Add(wait)
 	}
+}
+
+// interval returns the time until the next check of the members' versions.
+func (t *versionTracker) interval() time.Duration {
+	if t.Member.View().Members.ClusterVersion().Compare(minVersion) <= 0 {
+		return min(t.options.VersionInterval, retryInterval)
+	}
+	return t.options.VersionInterval
 }
 
 // agreeOnVersion proposes a new cluster version if it should change.
@@ -132,7 +128,6 @@ func (t *versionTracker) agreeOnVersion(ctx context.Context) {
 	if err := t.propose(ctx, set); err != nil && ctx.Err() == nil {
 		t.Logger.Warn("failed to set the cluster version; retrying", "cluster-version", majorMinor(to), "error", err)
 	}
-	wake(t.changed)
 }
 
 // nextClusterVersion returns the new cluster version, or zero if it should not change. The argument lowest is
