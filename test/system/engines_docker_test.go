@@ -63,7 +63,7 @@ func testComposeFile(h composeHost) {
 	h.logOnFailure(inExamples + "docker ps -a; docker-compose logs --tail=40")
 	h.t.Log(h.compose("docker --version; docker compose version"))
 	h.step("two commands start a cluster that rejects an anonymous read", func() {
-		h.compose("cd /srv/kvd; export HOME=/root; " + h.guideBlock("compose.yaml up"))
+		h.compose("cd /srv/kvd; " + h.guideBlock("compose.yaml up"))
 		h.awaitSecured()
 		h.compose("cd /srv/kvd; " + h.guideBlock("exec -T kvd1"))
 	})

@@ -66,7 +66,7 @@ func newEngineHost(t *testing.T, d debian, packages ...string) engineHost {
 	h.write("/etc/resolv.conf", "nameserver "+network.Address+"\n") // Engines would default to a public server.
 	h.run("apt-get install -y --no-install-recommends /debs/*.deb " + fixtures(t).deb)
 	h.write("/root/tracked", testkit.Output(t, "git", "-C", "../..", "ls-files"))
-	h.run("mkdir /srv/kvd && tar -c -C /source -T /root/tracked | tar -x -C /srv/kvd && ln -s /usr/local/go/bin/go /usr/local/bin")
+	h.run("mkdir /srv/kvd && tar -c -C /source -T /root/tracked | tar -x -C /srv/kvd && ln -s /usr/local/go/bin/go /usr/bin")
 	return h
 }
 
