@@ -118,6 +118,7 @@ func (l *apiServerLoad) measureInterval(ctx context.Context) (metrics, error) {
 	}
 	m[writtenPerPut] = float64(after-before) / m["ops"] / clusterSize
 	m.addMeanMemory(l.samples)
+	m.addMeanPeak(l.samples[len(l.samples)-clusterSize:])
 	l.profile.heap(l.process, apiServerName)
 	for _, p := range l.servers() {
 		counts, err := scrapeAll(ctx, "http://"+p.addr+"/metrics", "go_goroutines", "process_open_fds")

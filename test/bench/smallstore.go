@@ -95,6 +95,7 @@ func (st *stage) memoryAfter(workload string, ops int64, m metrics) error {
 		return err
 	}
 	m.addMeanMemory(samples)
+	m.addMeanPeak(samples)
 	st.profile.heap(st.process, workload)
 	return nil
 }
@@ -118,10 +119,16 @@ func (m metrics) addMeanMemory(samples []memory) {
 		mean.Resident += sample.Resident / n
 		mean.Anon += sample.Anon / n
 		mean.File += sample.File / n
-		mean.Peak += sample.Peak / n
 	}
 	m.addMemory(mean)
-	m[peakAfter] = float64(mean.Peak) / 1e6
+}
+
+func (m metrics) addMeanPeak(samples []memory) {
+	var sum int64
+	for _, sample := range samples {
+		sum += sample.Peak
+	}
+	m[peakAfter] = float64(sum) / 1e6 / float64(len(samples))
 }
 
 // smallStores runs the small-store workloads on each subject in turn.
