@@ -75,16 +75,19 @@ func TestOnlySmallCommitsOfKeysArePostponed(t *testing.T) {
 		first *state.Request
 		want  time.Duration
 	}{
-		"a small value":  {put(100), time.Second},
-		"a large value":  {put(smallCommitBytes), interval},
-		"a compaction":   {&state.Request{Compaction: &pb.CompactionRequest{Revision: 3}}, interval},
-		"a role":         {&state.Request{AuthRoleAdd: &pb.AuthRoleAddRequest{Name: "app"}}, interval},
-		"the membership": {setVersion("3.7.0"), interval},
+		"a small value":   {put(100), time.Second},
+		"a large value":   {put(smallCommitBytes), interval},
+		"a compaction":    {&state.Request{Compaction: &pb.CompactionRequest{Revision: 3}}, interval},
+		"a role":          {&state.Request{AuthRoleAdd: &pb.AuthRoleAddRequest{Name: "app"}}, interval},
+		"a bulk deletion": {&state.Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l")}}, interval},
+		"the membership":  {setVersion("3.7.0"), interval},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				r := newTestMember(t).startPostponing(t)
-				r.mustPut("k", "v")
+				for i := range 100 {
+					r.mustPut(fmt.Sprint("k", i), "v")
+				}
 				testkit.Value(r.Propose(t.Context(), c.first, nil))(t)
 				first := r.View().Applied
 				if took := r.trickleUntil(func() bool { return r.Status().Stored >= first }); took < c.want || took > c.want+tricklePause {
@@ -140,6 +143,25 @@ func TestFaultyDatabaseIsDetectedWhileCommitsArePostponed(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestSlowDatabaseStaysSlowDespiteSomeFastCommits(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := newTestMember(t)
+		h.options.Heartbeat, h.options.Election = 100*time.Millisecond, time.Second
+		commits := 0
+		h.store.OnCommit = func(store.CommitTimes) {
+			commits++
+			if commits%5 > 1 {
+				time.Sleep(200 * time.Millisecond)
+			}
+		}
+		r := h.startPostponing(t)
+		r.trickleUntil(func() bool { return r.Status().Condition.Database.Slow })
+		if took := r.trickleUntil(func() bool { return !r.Status().Condition.Database.Slow }); took < time.Minute {
+			t.Errorf("the symptom ended after %v", took)
+		}
+	})
 }
 
 func TestBuffersFitTheirProposals(t *testing.T) {
