@@ -1,8 +1,9 @@
 package state
 
 import (
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"slices"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/state/auth"
 	"kvd/internal/state/lease"
