@@ -58,11 +58,12 @@ type flusher struct {
 	timer     flushTimer
 }
 
-// flushTimer measures the flush intervals for which the pending rows have waited.
+// flushTimer times the flush intervals of the pending rows, and holds what postpone needs to know.
 type flushTimer struct {
 	*time.Timer
 	began   time.Time // of the first interval; zero while the timer is stopped
 	batches int       // pending at the start of the current interval
+	slowAt  time.Time // end of the latest slow commit
 }
 
 // flushTask is a function that the flusher runs once everything queued before it is committed.
@@ -225,7 +226,8 @@ func (f *flusher) postpone() bool {
 	remaining := f.options.MaxFlushDelay - time.Since(f.timer.began)
 	isGrowing := len(f.rows) > f.timer.batches
 	sweepWaits := f.view.Swept < f.view.Keys.Compacted() || f.view.Keys.Unsettled()
-	if remaining <= 0 || !isGrowing || f.bytes >= smallCommitBytes || sweepWaits || !f.view.SameMetadata(f.committed) {
+	wasSlow := time.Since(f.timer.slowAt) < latencyWindow
+	if remaining <= 0 || !isGrowing || f.bytes >= smallCommitBytes || sweepWaits || wasSlow || !f.view.SameMetadata(f.committed) {
 		return false
 	}
 	f.timer.batches = len(f.rows)
@@ -289,11 +291,15 @@ func (f *flusher) commit() error {
 		}
 		return nil
 	}
+	began := time.Now()
 	f.commits.begin()
 	err := f.deps.Store.Commit(store.ConsistentIndex{Index: view.Applied, Term: view.Term}, rows...)
 	f.commits.end(true)
 	if err != nil {
 		return fmt.Errorf("commit through entry %d: %w", view.Applied, err)
+	}
+	if time.Since(began) > slowWrite {
+		f.timer.slowAt = time.Now()
 	}
 	f.committed = view
 	f.stored.Store(view.Applied)

@@ -125,7 +125,7 @@ func TestFaultyDatabaseIsDetectedWhileCommitsArePostponed(t *testing.T) {
 		commit, within time.Duration
 		holds          func(DiskCondition) bool
 	}{
-		"slow": {150 * time.Millisecond, 7 * time.Second, func(d DiskCondition) bool { return d.Slow }},
+		"slow": {150 * time.Millisecond, 5500 * time.Millisecond, func(d DiskCondition) bool { return d.Slow }},
 		"hung": {20 * time.Second, 11200 * time.Millisecond, func(d DiskCondition) bool { return d.Hung > 0 }},
 	} {
 		t.Run(name, func(t *testing.T) {

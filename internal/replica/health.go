@@ -64,8 +64,8 @@ func newHealth(s *raftState, e *environment) *health {
 	o := &e.options
 	h := &health{
 		raftState: s, options: o, connected: e.deps.Connected, logger: e.logger,
-		wal:      diskMonitor{interval: o.Heartbeat, hungAfter: walHungAfter * o.Election, recent: recentWindow},
-		database: diskMonitor{interval: o.Heartbeat, hungAfter: databaseHungAfter * o.Election, recent: latencyWindow},
+		wal:      diskMonitor{interval: o.Heartbeat, hungAfter: walHungAfter * o.Election},
+		database: diskMonitor{interval: o.Heartbeat, hungAfter: databaseHungAfter * o.Election},
 		peers:    peerHealth{raftState: s, election: o.Election, isConnected: e.deps.Linked, received: map[uint64]receivedReport{}},
 		commits:  commitWatch{core: s.core, options: o},
 	}

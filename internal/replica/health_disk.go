@@ -14,7 +14,7 @@ const (
 	// a disk near that threshold does not flood the log and reset the timers of alerts.
 	recoveredWrite = 75 * time.Millisecond
 	// latencyWindow is the window of DiskCondition.Latency. recentWindow is the window of a second
-	// median, which reacts to changes of the WAL sooner. The database may commit only once in that time.
+	// median, which reacts to changes sooner.
 	latencyWindow = 10 * time.Second
 	recentWindow  = 2 * time.Second
 	// A disk is slow only after minSlowWrites slow samples that span minSlowSpan, so that
@@ -74,7 +74,6 @@ type diskMonitor struct {
 	timer     writeTimer
 	interval  time.Duration // between ticks
 	hungAfter time.Duration
-	recent    time.Duration // window of the second median
 
 	samples []diskSample // samples within latencyWindow, oldest first
 	sorted  []diskSample // reused
@@ -111,7 +110,7 @@ func (d *diskMonitor) update(now, resumed time.Time) {
 	}
 	d.updated = now
 	latency, _ := d.median(now.Add(-latencyWindow))
-	recent, ok := d.median(now.Add(-d.recent))
+	recent, ok := d.median(now.Add(-recentWindow))
 	if !ok {
 		recent = latency
 	}

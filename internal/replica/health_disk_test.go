@@ -16,7 +16,7 @@ type monitoredDisk struct {
 }
 
 func newMonitoredDisk() *monitoredDisk {
-	return &monitoredDisk{diskMonitor: diskMonitor{interval: 100 * time.Millisecond, hungAfter: 2 * time.Second, recent: recentWindow}, next: time.Now()}
+	return &monitoredDisk{diskMonitor: diskMonitor{interval: 100 * time.Millisecond, hungAfter: 2 * time.Second}, next: time.Now()}
 }
 
 func (m *monitoredDisk) pass(d time.Duration) {
