@@ -95,7 +95,10 @@ func TestEngineKubernetesRunsTheManifest(t *testing.T) {
 	keepsWrites("renewing the certificates", func() {
 		renewal := h.guideBlock("kubectl replace")
 		h.run(inExamples + "install -D create-secrets /root/other/create-secrets && /root/other/create-secrets")
-		h.expectFailure(1, "cd /root/other; "+renewal, "differ")
+		for _, side := range []string{"server", "peer"} {
+			h.expectFailure(1, "cd /root/other; "+renewal, side+"/ca.crt differ")
+			h.run(inExamples + "cp -r secrets/" + side + "* /root/other/secrets")
+		}
 		h.expectRenewal(renewal, h.address("kvd-0"))
 	})
 	keepsWrites("a lost volume", func() {
