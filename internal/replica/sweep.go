@@ -113,7 +113,7 @@ func (a *applier) pauseAfter(took time.Duration) time.Duration {
 	return min(max(pauseFactor*took, pause), maxPauseMultiple*pause)
 }
 
-// The state machine trims its caches after each commit. For what readers add, it also does so every tidyInterval,
+// The state machine trims its caches at the first batch after each commit. It also does so every tidyInterval,
 // or every idleTidyInterval if it last found nothing to do.
 const (
 	tidyInterval     = 100 * time.Millisecond
