@@ -371,8 +371,8 @@ generate: ## regenerate the sample configuration and the reference pages
 	GOFLAGS="$$GOFLAGS -tags=invariants" $(GO) generate ./...
 
 package image: export VERSION := $(VERSION)
-# Packages are built with the toolchain that go.mod names.
-package image package-again: export GOTOOLCHAIN ?= auto
+# Packages and benchmarks are built with the toolchain that go.mod names.
+package image package-again bench: export GOTOOLCHAIN ?= auto
 package image: export SOURCE_DATE_EPOCH ?= $(or $(shell git log -1 --format=%ct 2>/dev/null),0)
 
 # The binaries and generated files from which the packages and the image are made.
