@@ -23,7 +23,7 @@ const purgeInterval = 30 * time.Second
 const minFlushRows = 16
 
 // smallCommitBytes is the size of rows below which a commit may be postponed. Regardless of its
-// rows, a commit takes two syncs and rewrites about 30 kB of pages.
+// rows, a commit takes two syncs and rewrites several pages.
 const smallCommitBytes = 256 << 10
 
 // flusher commits rows to the store in the background, after the commands that changed them have
