@@ -58,7 +58,6 @@ type memberRole struct {
 	backup      *ship.Sender // nil if no backup is configured
 
 	firstApplied uint64        // the applied index when the member started serving
-	lastPolled   uint64        // the applied index at the last poll; owned by poll
 	removed      chan struct{} // signals that this member has applied its own removal; buffers one signal
 	corrupt      atomic.Bool   // a CORRUPT alarm is active for this member
 	prepared     atomic.Bool   // all fields are set; for services that start earlier

@@ -29,15 +29,11 @@ func (m *memberRole) Pulse(ctx context.Context) error { return m.replica.Pulse(c
 
 // poll implements role. It tracks memory usage and the amount of CPU-intensive work, and
 // detects when authentication was enabled through another member.
-func (m *memberRole) poll(ctx context.Context) (isIdle bool) {
-	view := m.replica.View()
-	isIdle = view.Applied == m.lastPolled && !m.processors.Busy()
-	m.lastPolled = view.Applied
-	m.settings.indexBytes.Store(view.Keys.IndexBytes())
+func (m *memberRole) poll(ctx context.Context) {
+	m.settings.indexBytes.Store(m.replica.View().Keys.IndexBytes())
 	m.settings.logBytes.Store(int64(m.opened.Log.MemoryBytes()))
 	m.threads.Adapt(m.processors.Busy())
 	m.plaintext.observeAuth(ctx, m.logger, m.info.authEnabled())
-	return isIdle
 }
 
 // memberKey holds the values whose change updates a member's status line immediately.

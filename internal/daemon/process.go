@@ -53,8 +53,8 @@ type role interface {
 	reporter
 	// awaitReady blocks until the process is ready to serve clients.
 	awaitReady(ctx context.Context) error
-	// poll is called every statusPoll, before the status line is sent. It reports whether the role is idle.
-	poll(ctx context.Context) (isIdle bool)
+	// poll is called every statusPoll, before the status line is sent.
+	poll(ctx context.Context)
 	// awaitEnd blocks until the role must exit on its own, and returns the reason. It returns nil
 	// if ctx is canceled.
 	awaitEnd(ctx context.Context) error
@@ -98,7 +98,7 @@ func (p *process) run(ctx context.Context, r role) error {
 	defer watchdog.stop()
 	report := newStatusUpdater(p.status, r)
 	var reload <-chan Reload // nil until ready, because a reload ends by announcing readiness
-	for interval := statusPoll; ; {
+	for {
 		select {
 		case <-ctx.Done():
 			return nil
@@ -115,11 +115,8 @@ func (p *process) run(ctx context.Context, r role) error {
 			}
 			report.becomeReady(p.announceReady(ctx, r))
 			reload = p.in.Reload
-		case now := <-clock.NextPoll(interval):
-			interval = statusPoll
-			if r.poll(ctx) {
-				interval = idleStatusPoll
-			}
+		case now := <-clock.NextPoll(statusPoll):
+			r.poll(ctx)
 			report.update(now)
 		case <-watchdog.due:
 			watchdog.beat()

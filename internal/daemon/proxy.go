@@ -169,7 +169,7 @@ func (r *proxyRole) awaitReady(ctx context.Context) error {
 }
 
 // poll implements role.
-func (*proxyRole) poll(context.Context) (isIdle bool) { return false }
+func (*proxyRole) poll(context.Context) {}
 
 // awaitEnd implements role. A proxy never exits on its own.
 func (*proxyRole) awaitEnd(ctx context.Context) error {

@@ -13,8 +13,6 @@ const (
 	// statusPoll is how often the status line is checked for a change of role, leader, term or
 	// membership.
 	statusPoll = 200 * time.Millisecond
-	// idleStatusPoll replaces statusPoll while the role is idle. Other polls wake the process at that interval anyway.
-	idleStatusPoll = 500 * time.Millisecond
 	// minStatusInterval is the minimum interval between other updates of the status line. The revision and
 	// the space in use change with every write.
 	minStatusInterval = time.Second
