@@ -16,8 +16,8 @@ const installedEntryBytes = 192
 // write-only workload does not fill the cache.
 const unreadShare = 4
 
-// largeValueBytes is the size above which a value is cached only if it is read repeatedly. The page cache holds a
-// copy anyway, and kube-apiserver reads most of its objects only once.
+// largeValueBytes is the size above which a value is cached only after it is read, in most cases twice. The page
+// cache holds a copy anyway, and kube-apiserver reads most of its objects only once.
 const largeValueBytes = 1 << 10
 
 // admitOneIn is the admission rate of a full cache: it keeps one in this many of the values that

@@ -121,7 +121,7 @@ func TestCachePrefersValuesThatWereRead(t *testing.T) {
 
 func TestLargeValueIsCachedAtItsSecondRead(t *testing.T) {
 	disk := memstore.New()
-	k := newKeyspace(Options{CacheBytes: 1 << 20}, disk.Read)
+	k := newKeyspace(Options{CacheBytes: 1 << 20, RecentBytes: 1}, disk.Read)
 	k.hashIndex = newHashIndex(maphash.MakeSeed(), 0)
 	key := []byte("k")
 	put := func() {
@@ -137,7 +137,15 @@ func TestLargeValueIsCachedAtItsSecondRead(t *testing.T) {
 	for i, step := range []struct {
 		do               func()
 		isCached, isBusy bool
-	}{{put, false, false}, {get, false, false}, {get, true, true}, {put, true, false}} {
+	}{
+		{put, false, false},
+		{get, false, false},
+		{put, false, false}, // Reads of earlier values do not count.
+		{get, false, false},
+		{get, true, true},
+		{put, false, false},
+		{get, false, false},
+	} {
 		step.do()
 		isCached, isBusy := k.hashIndex.find(key).newest.Load().kv() != nil, k.Tidy()
 		if used := k.cache.used.Load(); isCached != step.isCached || (used != 0) != isCached || isBusy != step.isBusy {
@@ -146,8 +154,8 @@ func TestLargeValueIsCachedAtItsSecondRead(t *testing.T) {
 	}
 }
 
-// A key that is read and then changed, as Kubernetes does, is likely to be read again.
-func TestCacheKeepsNewValuesOfKeysThatWereRead(t *testing.T) {
+// A key that is read and then changed is likely to be read again.
+func TestCacheKeepsNewSmallValuesOfKeysThatWereRead(t *testing.T) {
 	const keys, size = 1000, 1000
 	disk := memstore.New()
 	k := newKeyspace(Options{CacheBytes: keys * cost(&record{kvSize: size + 100}), RecentRevisions: 1}, disk.Read)

@@ -30,7 +30,7 @@ type record struct {
 	previous  atomic.Pointer[record] // the record that this one overwrote; nil once that has moved to the history
 	kvSize    uint32
 	sub       int32
-	accessed  atomic.Bool // read since the cache's last check, or replaces a record that had been read
+	accessed  atomic.Bool // read since the cache's last check, or small and replaces a record that had been read
 	tombstone bool
 	kept      bool // in the cache's read queue; writer only
 	kind      recordKind

@@ -106,11 +106,12 @@ func (w *WriteTxn) Put(key, value []byte, lease int64) (stored Key, oldLease int
 	if existed {
 		r.create = old.create
 		r.version = old.version + 1
-		if old.kept || old.accessed.Load() {
-			r.accessed.Store(true) // a key that has been read is likely to be read again
-		}
 	}
 	kv := encode(e.key, r.create, r.main, r.version, value, lease)
+	// A key that has been read is likely to be read again, but a large value costs too much to cache on that guess.
+	if existed && len(kv) <= largeValueBytes && (old.kept || old.accessed.Load()) {
+		r.accessed.Store(true)
+	}
 	w.addRecord(e, old, r, kv)
 	if exists && !existed {
 		k.index.toggleLive(e, w.main)
