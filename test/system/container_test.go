@@ -373,8 +373,14 @@ func (h *host) expectNot(script string, parts ...string) {
 // that polling does not slow down what it waits for.
 func (h *host) waitFor(script string, parts ...string) string {
 	h.t.Helper()
+	return h.waitUpTo(waitTimeout, script, parts...)
+}
+
+// waitUpTo is like waitFor, with another timeout.
+func (h *host) waitUpTo(timeout time.Duration, script string, parts ...string) string {
+	h.t.Helper()
 	var took time.Duration
-	for deadline := time.Now().Add(waitTimeout); ; time.Sleep(max(100*time.Millisecond, min(3*took, time.Second))) {
+	for deadline := time.Now().Add(timeout); ; time.Sleep(max(100*time.Millisecond, min(3*took, time.Second))) {
 		asked := time.Now()
 		out, _ := h.try(script)
 		took = time.Since(asked)
@@ -388,7 +394,7 @@ func (h *host) waitFor(script string, parts ...string) string {
 			return out
 		}
 		if time.Now().After(deadline) {
-			h.t.Fatalf("%s: %s: after %s still no %q in\n%s", h.name, script, waitTimeout, missing, out)
+			h.t.Fatalf("%s: %s: after %s still no %q in\n%s", h.name, script, timeout, missing, out)
 		}
 	}
 }

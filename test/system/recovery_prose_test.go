@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"time"
 
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
@@ -121,6 +122,7 @@ func (s *site) bootstrap() {
 func (s *site) repair(failure string, do func()) {
 	s.hosts.step(failure, func() {
 		s.hosts.run("journalctl --rotate && journalctl --vacuum-time=1us") // The step must see only its own messages.
+		s.reportsLinger = 0
 		do()
 		s.checkRecovered()
 	})
@@ -134,7 +136,7 @@ func (s *site) checkRecovered() {
 	if s.kind == staticConfig {
 		summary = "\n0 problems, 2 warnings" // Neither clients nor peers use TLS.
 	}
-	s.hosts[0].waitFor("kvctl doctor", summary)
+	s.hosts[0].waitUpTo(s.reportsLinger+waitTimeout, "kvctl doctor", summary)
 }
 
 // run runs a script on each host in turn.
@@ -198,6 +200,7 @@ func (s *site) mirrorSplit() {
 	one.waitFor("kvctl get "+key, "kept")
 	three.run("systemctl stop mirror")
 	s.giveUp(three)
+	s.reportsLinger = 6 * time.Minute // An audit of the backup may find the other side's uploads.
 }
 
 // spareStaysSpare checks that the hosts return to their roles after a recovery, in whichever order they join.

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
@@ -223,6 +224,8 @@ type site struct {
 	shared    string // the directory that the hosts see as /mnt/backup
 	token     string // the latest join token
 	backupDir string // the cluster's backup directory, which a restore changes
+
+	reportsLinger time.Duration // how long "kvctl doctor" is meant to report the current failure after its repair
 }
 
 func newSite(t *testing.T, book *runbook, kind clusterKind, sockets bool) *site {
