@@ -117,6 +117,9 @@ func TestCheckpointInFlightDoesNotShortenRenewal(t *testing.T) {
 		c.wal[leader.deps.Member].Store(true)
 		testkit.Eventually(t, "the checkpoint is committed", func() bool { return len(follower.View().Leases.Checkpointed()) > 0 })
 		ttl, err := leader.Renew(t.Context(), 7)
+		for i := 0; i < 5 && errors.Is(err, ErrTimeoutApply); i++ { // Split votes can outlast a request.
+			ttl, err = leader.Renew(t.Context(), 7)
+		}
 		if errors.Is(err, ErrNotLeader) {
 			next, _ := leaderOf(t, c.members)
 			ttl, err = next.Renew(t.Context(), 7)
