@@ -122,7 +122,7 @@ func (s *site) bootstrap() {
 func (s *site) repair(failure string, do func()) {
 	s.hosts.step(failure, func() {
 		s.hosts.run("journalctl --rotate && journalctl --vacuum-time=1us") // The step must see only its own messages.
-		s.reportsLinger = 0
+		s.wasSplit = false
 		do()
 		s.checkRecovered()
 	})
@@ -132,11 +132,18 @@ func (s *site) repair(failure string, do func()) {
 func (s *site) checkRecovered() {
 	s.hosts[0].t.Helper()
 	s.checkServing()
-	summary := "\n0 problems, 0 warnings"
+	warnings := 0
 	if s.kind == staticConfig {
-		summary = "\n0 problems, 2 warnings" // Neither clients nor peers use TLS.
+		warnings = 2 // Neither clients nor peers use TLS.
 	}
-	s.hosts[0].waitUpTo(s.reportsLinger+waitTimeout, "kvctl doctor", summary)
+	if !s.wasSplit {
+		s.hosts[0].waitFor("kvctl doctor", fmt.Sprintf("\n0 problems, %d warnings", warnings))
+		return
+	}
+	// If an audit of the backup finds the other side's uploads, that is a problem for a few minutes and a warning for a day.
+	s.hosts[0].waitUpTo(6*time.Minute+waitTimeout,
+		`kvctl doctor | awk '{ print } /^warning/ && !/a copy of this cluster/ { n++ } END { print n + 0, "other warnings" }'`,
+		"\n0 problems", fmt.Sprintf("\n%d other warnings", warnings))
 }
 
 // run runs a script on each host in turn.
@@ -200,7 +207,7 @@ func (s *site) mirrorSplit() {
 	one.waitFor("kvctl get "+key, "kept")
 	three.run("systemctl stop mirror")
 	s.giveUp(three)
-	s.reportsLinger = 6 * time.Minute // An audit of the backup may find the other side's uploads.
+	s.wasSplit = true
 }
 
 // spareStaysSpare checks that the hosts return to their roles after a recovery, in whichever order they join.

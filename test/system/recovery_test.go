@@ -6,7 +6,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
@@ -224,8 +223,7 @@ type site struct {
 	shared    string // the directory that the hosts see as /mnt/backup
 	token     string // the latest join token
 	backupDir string // the cluster's backup directory, which a restore changes
-
-	reportsLinger time.Duration // how long "kvctl doctor" is meant to report the current failure after its repair
+	wasSplit  bool   // two clusters have shared the backup during the current step
 }
 
 func newSite(t *testing.T, book *runbook, kind clusterKind, sockets bool) *site {
