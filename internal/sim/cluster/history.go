@@ -245,15 +245,15 @@ func (h *history) serving() []*host {
 	return filter(h.world.hosts, func(s *host) bool { return s.history() == h && s.isServing() && s.role != clone })
 }
 
-// leader returns the running member that has led the highest term, if it still reports that it
-// leads. Otherwise it returns nil.
+// leader returns the running member that has led the highest term, if it has not restarted since
+// and still reports that it leads. Otherwise it returns nil.
 func (h *history) leader() *host {
 	var highest uint64
 	for term := range h.leaders {
 		highest = max(highest, term)
 	}
 	leader := h.leaders[highest]
-	if leader == nil || leader.history() != h || !leader.service.isRunning() {
+	if leader == nil || leader.history() != h || !leader.service.isRunning() || leader.service.process != leader.elected {
 		return nil
 	}
 	if leader.status.term >= highest && leader.status.leader != leader.id() {

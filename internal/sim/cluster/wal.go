@@ -248,6 +248,7 @@ func (o *walObserver) checkElection(line string) {
 		w.failf(plan.TermLedTwice, "%v leads term %d, which %v has led before", h, term, earlier)
 	}
 	o.history.leaders[term] = h
+	h.elected = h.service.process
 }
 
 type walRecord struct {
