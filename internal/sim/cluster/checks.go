@@ -6,6 +6,8 @@ import (
 	"strings"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
 	"kvd/internal/sim/plan"
 )
 
@@ -139,8 +141,21 @@ func (w *world) checkReturnedMembers(old *history) {
 			return
 		}
 	}
-	w.failAndContinuef(plan.SecondCluster, "%v have returned after the recovery of %v, can reach it, and accept writes",
-		old.serving(), survivor)
+	w.failAndContinuef(plan.SecondCluster, "%v have returned after the recovery of %v, can reach it, and accept writes%s",
+		old.serving(), survivor, while(old.whyUnawareOf(survivor)))
+}
+
+// whyUnawareOf returns the known reason why returned members have not yet heard of a recovery, or "".
+func (h *history) whyUnawareOf(survivor *host) string {
+	const contactTime = 5 * time.Second // The survivor contacts them every 2 s.
+	hasOldAddress := func(m *pb.Member) bool {
+		return m.Name == survivor.Name && !strings.Contains(strings.Join(m.PeerURLs, ","), "//"+survivor.address.String()+":")
+	}
+	hasJustStarted := func(s *host) bool { return h.world.now()-s.service.startedAt < contactTime }
+	if !h.world.setup.HostNames && slices.ContainsFunc(h.members, hasOldAddress) && slices.ContainsFunc(h.serving(), hasJustStarted) {
+		return plan.SurvivorHasMoved
+	}
+	return ""
 }
 
 // wasCutSince reports whether any fault has interrupted the network since a time.

@@ -27,6 +27,7 @@ func knownFaults() []knownFault {
 		{"Healthy despite packet loss", timesOut + plan.LinksLosePackets, nil},
 		{"Equal lease IDs", "a grant of lease 0 with error .*lease already exists", []string{plan.MemberIDsCollide}},
 		{"Unreported split after a restore", "^split unreported: .*" + plan.ClustersAreUnrelated, nil},
+		{"Old members after an address change", "^" + string(plan.SecondCluster) + ": .*" + plan.SurvivorHasMoved, nil},
 		{"Idle spare", "^mechanism did harm: a spare stayed idle .* without auto-rejoin", []string{plan.LearnersAreAmbiguous}},
 		{"Last voter stranded", "^no leader elected: the last voter needs the vote of a removed member", nil},
 		{"Stale reads without quorum", worse + string(plan.StaleNoLeader), nil},
