@@ -151,8 +151,9 @@ func (h *history) whyUnawareOf(survivor *host) string {
 	hasOldAddress := func(m *pb.Member) bool {
 		return m.Name == survivor.Name && !strings.Contains(strings.Join(m.PeerURLs, ","), "//"+survivor.address.String()+":")
 	}
-	hasJustStarted := func(s *host) bool { return h.world.now()-s.service.startedAt < contactTime }
-	if !h.world.setup.HostNames && slices.ContainsFunc(h.members, hasOldAddress) && slices.ContainsFunc(h.serving(), hasJustStarted) {
+	isOverdue := func(s *host) bool { return h.world.now()-s.service.startedAt >= contactTime }
+	haveJustStarted := len(h.serving()) > 0 && !slices.ContainsFunc(h.serving(), isOverdue)
+	if !h.world.setup.HostNames && slices.ContainsFunc(h.members, hasOldAddress) && haveJustStarted {
 		return plan.SurvivorHasMoved
 	}
 	return ""

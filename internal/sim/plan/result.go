@@ -192,5 +192,5 @@ const (
 	LearnersAreAmbiguous = "autopilot cannot tell which learner belongs to a lost voter"
 	MemberIDsCollide     = "two member IDs end in the same 16 bits"
 	ClustersAreUnrelated = "the other cluster has another ID, and none of this one's hosts"
-	SurvivorHasMoved     = "they have just started, and know only its old address"
+	SurvivorHasMoved     = "they have just started, and list its old address"
 )
