@@ -253,7 +253,7 @@ func (h *history) leader() *host {
 		highest = max(highest, term)
 	}
 	leader := h.leaders[highest]
-	if leader == nil || leader.history() != h || !leader.service.isRunning() || leader.service.process != leader.elected {
+	if leader == nil || leader.history() != h || !leader.service.isRunning() || !leader.wal.hasLed {
 		return nil
 	}
 	if leader.status.term >= highest && leader.status.leader != leader.id() {

@@ -74,8 +74,6 @@ type host struct {
 	committed chan struct{}
 	// failedWriter is the process that last got an I/O error.
 	failedWriter *kernel.Process
-	// elected is the process that last won an election.
-	elected *kernel.Process
 	comparisonFacts
 
 	// These count the faults that keep the host off, its member paused, and its links slow.

@@ -37,6 +37,7 @@ type walObserver struct {
 	recovered map[member.ID]*history // the histories that recoveries on this host have begun
 	replaying bool                   // the records were written before the process started
 	hasForked bool                   // the running process has begun a history
+	hasLed    bool                   // the running process has won an election
 }
 
 // reset reads the WAL from the start, before a new process opens it.
@@ -248,7 +249,7 @@ func (o *walObserver) checkElection(line string) {
 		w.failf(plan.TermLedTwice, "%v leads term %d, which %v has led before", h, term, earlier)
 	}
 	o.history.leaders[term] = h
-	h.elected = h.service.process
+	o.hasLed = true
 }
 
 type walRecord struct {
