@@ -120,6 +120,29 @@ func TestPostponedRowsCountAndSurviveACrash(t *testing.T) {
 	})
 }
 
+func TestCopiedFileAndReportedSizeLagByAtMostASecond(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := newTestMember(t)
+		r := h.startPostponing(t)
+		const valueBytes = smallCommitBytes / 2
+		before := r.store.InUse()
+		acknowledged := r.mustPut("first", string(make([]byte, valueBytes)))
+		began := time.Now()
+		r.trickleUntil(func() bool { return time.Since(began) > time.Second })
+		synctest.Wait()
+
+		if grown := r.store.InUse() - before; grown < valueBytes {
+			t.Errorf("the reported size has grown by %d bytes, want at least %d", grown, valueBytes)
+		}
+		file, machine, log := h.clone(t).load(t) // This replays no entry.
+		defer file.Close()
+		defer log.Close()
+		if got := machine.View().Keys.Revision(); int64(got) < acknowledged {
+			t.Errorf("a copy of the file is at revision %d, want at least %d", got, acknowledged)
+		}
+	})
+}
+
 func TestFaultyDatabaseIsDetectedWhileCommitsArePostponed(t *testing.T) {
 	for name, c := range map[string]struct {
 		commit, within time.Duration
