@@ -137,7 +137,7 @@ func TestCopiedFileAndReportedSizeLagByAtMostASecond(t *testing.T) {
 		file, machine, log := h.clone(t).load(t) // This replays no entry.
 		defer file.Close()
 		defer log.Close()
-		if got := machine.View().Keys.Revision(); int64(got) < acknowledged {
+		if got := machine.View().Keys.Revision(); got < acknowledged {
 			t.Errorf("a copy of the file is at revision %d, want at least %d", got, acknowledged)
 		}
 	})
