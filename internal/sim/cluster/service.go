@@ -109,6 +109,9 @@ func (s *service) supervise(p *kernel.Process) {
 		isWatched := s.process == p && h.isServing() && s.wanted && !h.runsEtcd()
 		if isWatched && w.now()-s.lastAlive > watchdogTimeout {
 			w.logf(h, "the watchdog kills kvd")
+			if h.status.leader == 0 {
+				h.killedLeaderlessAt = w.now()
+			}
 			if w.now()-lastImpaired > watchdogTimeout {
 				w.failf(plan.WatchdogFired, "%v has not notified systemd for %v", h, watchdogTimeout)
 			}

@@ -116,6 +116,7 @@ const (
 	FailedBalanced Loss = "failed reads with all endpoints"
 	FailedPatient  Loss = "failed writes with a long deadline"
 	ForwardedEarly Loss = "timeouts of writes that were forwarded during a reconnection"
+	KilledWaiting  Loss = "writes that were waiting for a leader when the watchdog killed their member"
 	StaleReads     Loss = "stale reads at running members"
 	StaleAtStart   Loss = "stale reads at starting members"
 	StaleNoLeader  Loss = "stale reads before there is a leader"
@@ -128,7 +129,7 @@ const (
 func Losses() []Loss {
 	return []Loss{
 		Outage, Leaderless, ExtraSnapshots, Lagging, FailedWrites, FailedReads, FailedBalanced, FailedPatient, ForwardedEarly,
-		StaleReads, StaleAtStart, StaleNoLeader, StaleImpaired, LostLeases, LostWatches,
+		KilledWaiting, StaleReads, StaleAtStart, StaleNoLeader, StaleImpaired, LostLeases, LostWatches,
 	}
 }
 
