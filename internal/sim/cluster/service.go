@@ -109,7 +109,7 @@ func (s *service) supervise(p *kernel.Process) {
 		isWatched := s.process == p && h.isServing() && s.wanted && !h.runsEtcd()
 		if isWatched && w.now()-s.lastAlive > watchdogTimeout {
 			w.logf(h, "the watchdog kills kvd")
-			if h.status.leader == 0 {
+			if h.status.leader == 0 && h.walDisk().Hung > 0 {
 				h.killedLeaderlessAt = w.now()
 			}
 			if w.now()-lastImpaired > watchdogTimeout {
