@@ -159,7 +159,7 @@ require_commit = $(GIT) cat-file -e '$(1)^{commit}' 2>/dev/null || { \
 	echo 'commit $(1) of an earlier release is missing; run "git fetch --unshallow", or use a full clone' >&2; exit 1; }
 
 # The latest commit that users may have, called the previous release. RELEASE.md says when to advance it.
-PREVIOUS := 8657edb5
+PREVIOUS := 622f14ad
 # The file is named after the commit, because PREVIOUS may be given as a branch.
 PREVIOUS_KVD := test/.cache/bin/kvd-$(or $(shell $(GIT) rev-parse -q --verify --short=12 '$(PREVIOUS)^{commit}' 2>/dev/null),unknown)
 
