@@ -72,16 +72,20 @@ func newUnknownMember(t testing.TB) *fakeMember {
 		t: t, file: file, granted: map[lease.ID]time.Time{},
 		tokens: Tokens{Simple: credential.NewSimple(0, nil)},
 	}
-	r, err := file.Read()
-	testkit.Must(t, err)
-	defer r.Close()
-	rows := func() (store.Reader, error) { return file.Read() }
-	if s.machine, err = state.Load(r, rows, state.Options{MinLeaseTTL: 2}); err != nil {
-		t.Fatal(err)
-	}
-	s.shown.Store(s.machine.View())
 	s.leader.Store(fakeMemberID)
-	return s.withHub(watch.Options{})
+	return s.withKeys(mvcc.Options{}).withHub(watch.Options{})
+}
+
+// withKeys loads the state machine from the file with the given options, before the member is served.
+func (m *fakeMember) withKeys(o mvcc.Options) *fakeMember {
+	if m.machine != nil {
+		testkit.Must(m.t, m.flush())
+	}
+	r := testkit.Value(m.file.Read())(m.t)
+	defer r.Close()
+	m.machine = testkit.Value(state.Load(r, m.file.Read, state.Options{Keys: o, MinLeaseTTL: 2}))(m.t)
+	m.shown.Store(m.machine.View())
+	return m
 }
 
 // withHub replaces the hub, before the member is served.

@@ -75,7 +75,11 @@ func describeView(t *testing.T, v *View, rev int64) (lines []string) {
 		result := testkit.Value(v.Keys.Range(mvcc.Query{Span: mvcc.AllKeys(), Revision: rev, Limit: limit}))(t)
 		lines = append(lines, fmt.Sprintf("%d %q", result.Count, result.KVs))
 	}
-	groups, _, err := v.Keys.Events(mvcc.Span{Key: []byte("1"), End: []byte("3")}, mvcc.Revision{Main: rev + 1}, mvcc.EventLimit{Revisions: 10, Bytes: 1 << 20})
+	result, err := v.Keys.Events(mvcc.EventQuery{
+		Span: mvcc.Span{Key: []byte("1"), End: []byte("3")}, From: mvcc.Revision{Main: rev + 1},
+		Revisions: 10, Bytes: 1 << 20,
+	})
+	groups := result.Groups
 	testkit.Must(t, err)
 	for _, g := range groups {
 		lines = append(lines, describeEvents(t, v.Keys, g.Events)...)

@@ -55,13 +55,15 @@ func showChanges(ctx context.Context, v api.UIUser, q changesRequest) (changesRe
 			from = min(max(wanted, resp.Next-changesRevisions, keys.Compacted()), resp.Next)
 			resp.Skipped = from > wanted
 		}
-		groups, next, err := keys.Events(spanOf(part), mvcc.Revision{Main: from},
-			mvcc.EventLimit{Revisions: changesRevisions, Bytes: changesBytes, RevisionBytes: changesBytes})
+		events, err := keys.Events(mvcc.EventQuery{
+			Span: spanOf(part), From: mvcc.Revision{Main: from},
+			Revisions: changesRevisions, Bytes: changesBytes, RevisionBytes: changesBytes,
+		})
 		if err != nil {
 			return resp, err
 		}
-		resp.Skipped = resp.Skipped || next.Main < resp.Next
-		resp.add(groups)
+		resp.Skipped = resp.Skipped || events.Next.Main < resp.Next
+		resp.add(events.Groups)
 	}
 	return resp, nil
 }

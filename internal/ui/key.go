@@ -96,12 +96,12 @@ func lastVersion(ctx context.Context, v api.UIUser, key string) (_ *mvccpb.KeyVa
 	}
 	from := mvcc.Revision{Main: max(keys.Revision()-changesRevisions, keys.Compacted()+1, 1)}
 	for from.Main <= keys.Revision() {
-		var groups []*mvcc.RevisionEvents
-		groups, from, err = keys.Events(span, from, mvcc.EventLimit{Revisions: changesRevisions, Bytes: changesBytes})
+		events, err := keys.Events(mvcc.EventQuery{Span: span, From: from, Revisions: changesRevisions, Bytes: changesBytes})
 		if err != nil {
 			return nil, 0, err
 		}
-		for _, group := range groups {
+		from = events.Next
+		for _, group := range events.Groups {
 			if n := len(group.Events); n > 0 && group.Events[n-1].Delete() {
 				deleted = group.Revision
 			}

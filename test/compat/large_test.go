@@ -45,7 +45,7 @@ func TestLargeDataPathsMatchEtcd(t *testing.T) {
 	want := []string{`"saved-index":true`, `"saved-index":false`}
 	for _, path := range []threshold.Path{
 		threshold.BulkDeletion, threshold.ParallelDeletion, threshold.PackedKeys,
-		threshold.DeferredRange, threshold.StoredEvents, threshold.LargeRevision, threshold.RebuiltFreelist,
+		threshold.DeferredRange, threshold.StoredEvents, threshold.SharedScan, threshold.LargeRevision, threshold.RebuiltFreelist,
 	} {
 		want = append(want, threshold.Prefix+string(path))
 	}

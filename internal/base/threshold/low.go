@@ -8,6 +8,9 @@ const (
 	KeysForWorker      = 8
 	PackAbove          = 64
 	RecentRevisions    = 8
+	IndexedSpanKeys    = 8
+	AloneSkips         = 4
+	ScanStepSkips      = 16
 	SaveIndexFrom      = 50
 	SavedRunBytes      = 4 << 10
 	InlineKeys         = 20

@@ -8,6 +8,9 @@ const (
 	KeysForWorker      = 1 << 10
 	PackAbove          = 256 << 10
 	RecentRevisions    = 512
+	IndexedSpanKeys    = 1024
+	AloneSkips         = 256
+	ScanStepSkips      = 16 << 10
 	SaveIndexFrom      = 100_000
 	SavedRunBytes      = 4 << 20
 	InlineKeys         = 1000

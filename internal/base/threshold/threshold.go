@@ -16,6 +16,7 @@ const (
 	PackedKeys       Path = "packed keys"
 	DeferredRange    Path = "deferred range"
 	StoredEvents     Path = "events from the store"
+	SharedScan       Path = "shared scan"
 	LargeRevision    Path = "large revision"
 	RebuiltFreelist  Path = "rebuilt freelist"
 )

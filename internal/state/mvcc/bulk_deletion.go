@@ -1,6 +1,7 @@
 package mvcc
 
 import (
+	"cmp"
 	"iter"
 	"math/bits"
 	"slices"
@@ -59,6 +60,14 @@ type bulkOptions struct {
 type bulkRows struct {
 	main        int64
 	first, keys int32
+}
+
+// findBulkRows returns the position of the deletion whose rows include the given one.
+func findBulkRows(all []bulkRows, at Revision) (i int, ok bool) {
+	i, _ = slices.BinarySearchFunc(all, at, func(b bulkRows, at Revision) int {
+		return cmp.Or(cmp.Compare(b.main, at.Main), cmp.Compare(int64(b.first+b.keys-1), at.Sub))
+	})
+	return i, i < len(all) && all[i].main == at.Main && int64(all[i].first) <= at.Sub
 }
 
 // deletedKey is one key in the list of a bulk deletion.

@@ -342,7 +342,12 @@ func (p *modelTest) compareEvents(v *mvcc.View, span mvcc.Span, from int64) {
 	p.t.Helper()
 	var got, want []string
 	for next := (mvcc.Revision{Main: from}); next.Main <= v.Revision(); {
-		groups, after, err := v.Events(span, next, mvcc.EventLimit{Revisions: 1 + p.rand.IntN(5), Bytes: 1 + p.rand.IntN(200), RevisionBytes: 100 * int(next.Main%4)})
+		result, err := v.Events(mvcc.EventQuery{
+			Span: span, From: next,
+			Match:     []func(string) bool{nil, func(string) bool { return true }}[next.Main/4%2], // the index or a scan
+			Revisions: 1 + p.rand.IntN(5), Bytes: 1 + p.rand.IntN(200), RevisionBytes: 100 * int(next.Main%4),
+		})
+		groups, after := result.Groups, result.Next
 		if err != nil {
 			p.t.Fatalf("events from %v: %v", next, err)
 		}

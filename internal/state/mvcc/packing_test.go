@@ -113,7 +113,11 @@ func queryResults(v *View, seed uint64, keys int) (all []any, err error) {
 		}
 		all = append(all, result)
 	}
-	groups, _, err := v.Events(AllKeys(), Revision{Main: max(v.revision-1, oldest+1)}, EventLimit{Revisions: 2, Bytes: 1 << 20})
+	result, err := v.Events(EventQuery{
+		Span: AllKeys(), From: Revision{Main: max(v.revision-1, oldest+1)},
+		Revisions: 2, Bytes: 1 << 20,
+	})
+	groups := result.Groups
 	for _, g := range groups {
 		for _, e := range g.Events {
 			previous, _, parseErr := v.Previous(e)

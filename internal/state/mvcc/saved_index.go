@@ -1,7 +1,6 @@
 package mvcc
 
 import (
-	"cmp"
 	"encoding/binary"
 	"slices"
 	"unsafe"
@@ -100,10 +99,8 @@ func (s *indexSaver) add(w *row) {
 // called once for each of them, in key order.
 func (s *indexSaver) ownTombstone(ref rowRef) rowRef {
 	at := ref.revision()
-	i, _ := slices.BinarySearchFunc(s.bulk, at, func(b bulkRows, at Revision) int {
-		return cmp.Or(cmp.Compare(b.main, at.Main), cmp.Compare(int64(b.first+b.keys-1), at.Sub))
-	})
-	if i == len(s.bulk) || s.bulk[i].main != at.Main || int64(s.bulk[i].first) > at.Sub {
+	i, ok := findBulkRows(s.bulk, at)
+	if !ok {
 		return ref
 	}
 	s.seen[i]++

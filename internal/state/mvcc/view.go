@@ -164,8 +164,7 @@ func (r *valueReader) load(rec *record) ([]byte, error) {
 		if r.view.tooOldFor(rec.main) {
 			return nil, ErrViewTooOld
 		}
-		return nil, fmt.Errorf("read values: revision %v is in the index but has no row in the database: "+
-			"the database file is damaged; restore it from a snapshot or another member", rec.revision())
+		return nil, fmt.Errorf("read values: %w", missingRowError(rec.revision()))
 	}
 	var kv []byte
 	// The record of a packed key is the reader's own, so it cannot tell of an earlier read.
@@ -176,6 +175,11 @@ func (r *valueReader) load(rec *record) ([]byte, error) {
 		kv = r.slab.copy(value)
 	}
 	return kv, nil
+}
+
+func missingRowError(rev Revision) error {
+	return fmt.Errorf("revision %v is in the index but has no row in the database: "+
+		"the database file is damaged; restore it from a snapshot or another member", rev)
 }
 
 // complete reads the row of a partial record and fills in the missing fields.

@@ -83,7 +83,11 @@ func checkView(v *mvcc.View, keys int) error {
 		}
 	}
 	from := max(v.Revision()-5, v.Compacted(), 1)
-	groups, _, err := v.Events(all, mvcc.Revision{Main: from}, mvcc.EventLimit{Revisions: 100, Bytes: 1 << 20})
+	result, err := v.Events(mvcc.EventQuery{
+		Span: all, From: mvcc.Revision{Main: from},
+		Revisions: 100, Bytes: 1 << 20,
+	})
+	groups := result.Groups
 	if err != nil {
 		return err
 	}
@@ -210,8 +214,11 @@ func TestOldViewDoesNotRetainRetiredEvents(t *testing.T) {
 		k.put("c")
 		k.flush()
 		k.View() // publishes the trimmed list to all views
-		groups, next, err := old.Events(mvcc.Span{Key: []byte("a"), End: []byte("z")}, mvcc.Revision{Main: 1},
-			mvcc.EventLimit{Revisions: 100, Bytes: 1 << 20})
+		result, err := old.Events(mvcc.EventQuery{
+			Span: mvcc.Span{Key: []byte("a"), End: []byte("z")}, From: mvcc.Revision{Main: 1},
+			Revisions: 100, Bytes: 1 << 20,
+		})
+		groups, next := result.Groups, result.Next
 		testkit.Must(t, err)
 		var keys string
 		for _, g := range groups {

@@ -3,125 +3,222 @@ package watch
 import (
 	"context"
 	"errors"
+	"runtime"
 
+	"kvd/internal/base/threshold"
 	"kvd/internal/state/mvcc"
 )
 
-// catchUp runs a catch-up worker, which reads history for unsynced watchers until the hub stops. It
-// reads one message for one watcher at a time, so that a watcher that is far behind does not block
-// the others.
+const (
+	// aloneSkips is how many unwanted changes a watcher may skip alone, which costs about as
+	// much as creating it. A watcher that has to skip more waits for a shared scan.
+	aloneSkips = threshold.AloneSkips
+
+	// A worker keeps its processor for turnWatchers watchers or turnBytes of events, which takes a
+	// few milliseconds. If it queued for a processor again after each watcher, each would wait for
+	// one password hash while their clients log in.
+	turnWatchers = 256
+	turnBytes    = 256 << 10
+)
+
+// catchUp runs a catch-up worker, which reads history for unsynced watchers until the hub stops.
 func (h *Hub) catchUp() {
-	for {
-		w := h.nextUnsynced()
-		if w == nil {
-			return
-		}
-		release := h.options.Processors.Acquire(context.Background())
-		h.catchUpOnce(w)
-		release()
+	for h.takeTurn() {
+		runtime.Gosched()
 	}
 }
 
-func (h *Hub) nextUnsynced() *Watcher {
+// takeTurn waits for the next lane that has work, and serves it for a short time. It returns false
+// once the hub has stopped.
+func (h *Hub) takeTurn() bool {
+	class, isScan := h.awaitTurn()
+	if class == nil {
+		return false
+	}
+	defer h.options.Processors.Acquire(context.Background())()
+	if isScan {
+		h.scanTurn(class)
+		return true
+	}
+	for served, bytes := 0, 0; served < turnWatchers && bytes < turnBytes; served++ {
+		w := h.nextAlone(class)
+		if w == nil {
+			break
+		}
+		bytes += h.catchUpAlone(w)
+	}
+	return true
+}
+
+func (h *Hub) awaitTurn() (class *lagClass, isScan bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for !h.closed {
+		if class, isScan := h.unsynced.nextTurn(); class != nil {
+			return class, isScan
+		}
+		h.moreUnsynced.Wait()
+	}
+	return nil, false
+}
+
+// nextAlone returns the class's next watcher that can take a message, or nil.
+func (h *Hub) nextAlone(class *lagClass) *Watcher {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for {
-		if h.closed {
-			return nil
-		}
-		w := h.unsynced.pop()
-		switch {
-		case w == nil:
-			h.moreUnsynced.Wait()
 		// The sink may have filled up since w was queued.
-		case w.state == stateUnsynced && !w.sink.blockIfFull(w) && !h.budget.blockIfOverdrawn(w):
+		w := class.alone.pop()
+		if w == nil || w.state == stateUnsynced && !w.sink.blockIfFull(w) && !h.budget.blockIfOverdrawn(w) {
 			return w
 		}
 	}
 }
 
-// catchUpOnce queues the next message of history for an unsynced watcher. It can read w.next
-// without the lock, because the watcher is in no queue and no group, so no other goroutine changes
-// the field.
-func (h *Hub) catchUpOnce(w *Watcher) {
+// catchUpAlone queues the next message of history for a watcher. It returns the bytes that it read
+// and encoded.
+func (h *Hub) catchUpAlone(w *Watcher) (bytes int) {
 	view := h.source()
-	var b batch
-	next := w.next
-	var err error
-	if next <= view.Revision() {
-		b, next, err = h.readHistory(view, w)
+	read := h.readHistory(view, w, aloneSkips)
+	isBehind := h.deliverHistory(w, &read)
+	bytes = read.bytes
+	if isBehind && read.next > view.Revision() { // The hub has overtaken the watcher during the read.
+		h.handover.RLock()
+		defer h.handover.RUnlock()
+		for isBehind && read.err == nil {
+			read = h.readHistory(h.source(), w, 0)
+			isBehind = h.deliverHistory(w, &read)
+			bytes += read.bytes
+		}
 	}
+	if isBehind {
+		h.requeue(w, read.sparse)
+	}
+	return bytes
+}
+
+// history is the result of reading history for a watcher.
+type history struct {
+	batch  batch // empty if there are no events
+	next   int64 // first revision that was not read
+	bytes  int   // size of what was read and encoded
+	sparse bool  // see mvcc.EventResult
+	err    error
+}
+
+// deliverHistory queues history for a watcher that the calling worker owns. It returns true if the
+// watcher is still behind and still belongs to the worker. Otherwise the watcher has become synced,
+// is blocked, or has ended.
+func (h *Hub) deliverHistory(w *Watcher, read *history) (isBehind bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if w.state != stateUnsynced { // It was canceled during the read.
-		return
+	switch {
+	case w.state != stateUnsynced: // It was canceled during the read.
+		return false
+	case errors.Is(read.err, mvcc.ErrViewTooOld):
+		return true // retry with a newer view
+	case read.err != nil:
+		h.cancelFailed(w, read.err)
+		return false
 	}
-	if errors.Is(err, mvcc.ErrViewTooOld) {
-		h.addUnsynced(w) // retry with a newer view
-		return
+	if cost := read.batch.cost(); cost > 0 {
+		w.nextBytes = int32(min(cost, guaranteedBytes+1))
+		if w.sink.blockIfFull(w) || h.budget.blockIfOverdrawn(w) {
+			return false
+		}
+		overdraft := h.budget.needsOverdraft(int(w.nextBytes))
+		if overdraft {
+			h.budget.overdrawn[w.sink.owner] = struct{}{}
+		}
+		w.sink.pushHistory(w, &read.batch, read.next-1, overdraft)
 	}
-	if err != nil {
-		h.cancelFailed(w, err)
-		return
+	if read.next > w.next {
+		w.next = read.next
+		w.mustAdvance = false
 	}
-	w.nextBytes = int32(min(b.cost(), guaranteedBytes+1))
-	if h.budget.blockIfOverdrawn(w) {
-		return
-	}
-	overdraft := h.budget.needsOverdraft(int(w.nextBytes))
-	if overdraft {
-		h.budget.overdrawn[w.sink.owner] = struct{}{}
-	}
-	if b.cost() > 0 {
-		w.sink.pushHistory(w, &b, next-1, overdraft)
-	}
-	w.next = next
 	w.nextBytes = 0
-	w.sink.readAhead = max(w.sink.readAhead, min(next-1, view.Revision()))
+	if w.next > w.spec.From { // Otherwise it has read nothing, and may start at a future revision.
+		w.sink.readAhead = max(w.sink.readAhead, w.next-1)
+	}
 	if w.next > h.distributed {
 		h.addSynced(w)
+		return false
+	}
+	return true
+}
+
+// requeue gives a watcher back to the queue. A sparse watcher waits for a shared scan.
+func (h *Hub) requeue(w *Watcher, isSparse bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.queueLocked(w, isSparse)
+}
+
+func (h *Hub) queueLocked(w *Watcher, isSparse bool) {
+	class := h.unsynced.classOf(h.distributed - w.next)
+	if isSparse {
+		class.sparse = append(class.sparse, w)
 	} else {
-		h.addUnsynced(w) // at the back of the queue
+		class.alone.push(w)
+	}
+	h.moreUnsynced.Signal()
+}
+
+// historyQuery returns the query for one message of history.
+func (h *Hub) historyQuery(span mvcc.Span, from int64) mvcc.EventQuery {
+	return mvcc.EventQuery{
+		Span:          span,
+		From:          mvcc.Revision{Main: from},
+		Revisions:     h.options.MessageRevisions,
+		Bytes:         h.budget.historyBytes(&h.options),
+		RevisionBytes: h.budget.encoderLimit(&h.options),
 	}
 }
 
-// readHistory reads at most one message of history for w. The result next is the first revision
-// that it did not read.
-func (h *Hub) readHistory(view *mvcc.View, w *Watcher) (b batch, next int64, err error) {
-	limit := h.budget.historyBytes(&h.options)
-	encoderLimit := h.budget.encoderLimit(&h.options)
-	groups, after, err := view.Events(w.spec.Span, mvcc.Revision{Main: w.next},
-		mvcc.EventLimit{Revisions: h.options.MessageRevisions, Bytes: limit, RevisionBytes: encoderLimit})
+// readHistory reads at most one message of history for w. For skips, see mvcc.EventQuery.
+func (h *Hub) readHistory(view *mvcc.View, w *Watcher, skips int) history {
+	if w.next > view.Revision() {
+		return history{next: w.next}
+	}
+	q := h.historyQuery(w.spec.Span, w.next)
+	q.NoPuts = w.spec.NoPuts
+	q.NoDeletes = w.spec.NoDeletes
+	q.Skips = skips
+	q.FinishRevision = w.mustAdvance
+	result, err := view.Events(q)
 	if err != nil {
-		return b, w.next, err
+		return history{next: w.next, err: err}
 	}
-	next = after.Main
-	if after.Sub > 0 { // The last revision is incomplete.
-		if groups = groups[:len(groups)-1]; len(groups) == 0 {
-			return largeBatch(w, next), next + 1, nil
-		}
+	read := history{next: result.Next.Main, bytes: result.Bytes, sparse: result.Sparse}
+	revisions := wholeRevisions(result)
+	enc := encoder{view: view, logger: h.logger, remaining: q.RevisionBytes}
+	for _, r := range revisions {
+		enc.events = append(enc.events, r.Events...)
 	}
-	var events []*mvcc.Event
-	for _, g := range groups {
-		for _, e := range g.Events {
-			if w.spec.wants(e) {
-				events = append(events, e)
-			}
-		}
-	}
-	if len(events) == 0 {
-		return b, next, nil
-	}
-	enc := encoder{view: view, events: events, logger: h.logger, remaining: encoderLimit}
 	all := enc.allEvents()
-	if n := enc.fitting(all, w.spec.PrevKV, limit); n < len(all) {
-		all = all[:n]
-		next = events[n].Revision().Main
-		if n == 0 {
-			return largeBatch(w, next), next + 1, nil
-		}
+	n := enc.fitting(all, w.spec.PrevKV, q.Bytes)
+	if n < len(all) {
+		read.next = enc.events[n].Revision().Main
+		read.sparse = false
 	}
-	return enc.batch(all, w.spec.PrevKV), next, nil
+	tooLargeToRead := len(revisions) == 0 && result.Next.Sub > 0
+	switch {
+	case n > 0:
+		read.batch = enc.batch(all[:n], w.spec.PrevKV)
+	case len(all) > 0 || tooLargeToRead:
+		read.batch = largeBatch(w, read.next)
+		read.next++
+	}
+	read.bytes += q.RevisionBytes - enc.remaining
+	return read
+}
+
+// wholeRevisions returns a result's revisions, without the last one if that is incomplete.
+func wholeRevisions(r mvcc.EventResult) []*mvcc.RevisionEvents {
+	if r.Next.Sub > 0 {
+		return r.Groups[:len(r.Groups)-1]
+	}
+	return r.Groups
 }
 
 func largeBatch(w *Watcher, rev int64) batch {
@@ -148,8 +245,7 @@ func (h *Hub) unblock(watchers []*Watcher) {
 	defer h.mu.Unlock()
 	for _, w := range watchers {
 		if w.state == stateUnsynced {
-			h.unsynced.push(w)
-			h.moreUnsynced.Signal()
+			h.queueLocked(w, false)
 		}
 	}
 }

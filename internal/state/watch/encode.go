@@ -188,11 +188,11 @@ func (enc *encoder) allEvents() []int32 {
 	return all
 }
 
-// eventsFrom returns the indexes of the events in b that belong to revision rev or later.
-func (enc *encoder) eventsFrom(b *batch, rev int64) []int32 {
-	for at, i := range b.matched {
+// eventsFrom returns the matched events that belong to revision rev or later.
+func (enc *encoder) eventsFrom(matched []int32, rev int64) []int32 {
+	for at, i := range matched {
 		if enc.events[i].Revision().Main >= rev {
-			return b.matched[at:]
+			return matched[at:]
 		}
 	}
 	return nil

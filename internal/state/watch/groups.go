@@ -7,7 +7,7 @@ import (
 	"kvd/internal/state/mvcc"
 )
 
-// group holds the synced watchers that want the same events, so that each event is matched and
+// group holds watchers that want the same events, so that each event is matched and
 // encoded once for all of them. It is kept small, because a million keys may each have a group.
 type group struct {
 	key               string
@@ -15,7 +15,7 @@ type group struct {
 	prevKV            bool
 	watchers          []*Watcher
 	first             [1]*Watcher // saves an allocation while watchers has one element
-	matched           []int32     // reused by Hub.distributeChunk: indexes of matching events
+	matched           []int32     // indexes of the matching events that are being delivered
 
 	sameKey   *group // next group that watches the same single key
 	*interval        // nil for a single key
@@ -68,6 +68,8 @@ type groupIndex struct {
 	singles map[string]*group // head of the sameKey list for each key
 	ranges  *group            // root of the tree
 }
+
+func newGroupIndex() groupIndex { return groupIndex{singles: map[string]*group{}} }
 
 // group returns the group for a spec, creating it if necessary.
 func (x *groupIndex) group(s *Spec) *group {
@@ -125,6 +127,24 @@ func (x *groupIndex) remove(g *group) {
 	}
 }
 
+// contains reports whether any group's range contains key.
+func (x *groupIndex) contains(key string) bool {
+	for g := x.ranges; g.reachesPast(key); {
+		switch {
+		case g.key > key:
+			g = g.left
+		case g.openEnd || key < g.end || g.left.reachesPast(key): // the ranges on the left start even earlier
+			return true
+		default:
+			g = g.right
+		}
+	}
+	return x.singles[key] != nil
+}
+
+// reachesPast reports whether any range of the subtree ends after key.
+func (g *group) reachesPast(key string) bool { return g != nil && (g.maxEndOpen || g.maxEnd > key) }
+
 // visit calls f with every group whose range contains key.
 func (x *groupIndex) visit(key string, f func(*group)) {
 	x.visitSingles(key, f)
@@ -158,7 +178,7 @@ func (x *groupIndex) visitBulk(e *mvcc.Event, f func(*group)) {
 
 // visit calls f with every group of the subtree whose range overlaps first <= key <= last.
 func (g *group) visit(first, last string, f func(*group)) {
-	if g == nil || !g.maxEndOpen && g.maxEnd <= first {
+	if !g.reachesPast(first) {
 		return
 	}
 	g.left.visit(first, last, f)

@@ -14,14 +14,14 @@ func TestGroupIndexFindsRangesWithKey(t *testing.T) {
 	seed := testkit.Seed(t)
 	r := rand.New(rand.NewPCG(seed, 1))
 	key := func() []byte { return fmt.Appendf(nil, "%x", r.IntN(64)) }
-	x := groupIndex{singles: map[string]*group{}}
+	x := newGroupIndex()
 	type spec struct {
 		Spec
 		c *group
 	}
 	var all []spec
-	for range 3000 {
-		if len(all) > 0 && r.IntN(3) == 0 {
+	for step := range 4000 {
+		if len(all) > 0 && r.IntN(3) == 0 || step < 1000 && len(all) > 5 { // At first, many keys have no group.
 			i := r.IntN(len(all))
 			gone := all[i].c
 			x.remove(gone)
@@ -52,7 +52,7 @@ func TestGroupIndexFindsRangesWithKey(t *testing.T) {
 			}
 			got[c] = true
 		})
-		if len(got) != len(want) {
+		if len(got) != len(want) || x.contains(string(at)) != (len(want) > 0) {
 			t.Fatalf("seed %d: found %d groups for %s, want %d", seed, len(got), at, len(want))
 		}
 		for c := range want {

@@ -21,14 +21,15 @@ import (
 
 // keyspace is a keyspace in memory with a hub.
 type keyspace struct {
-	t       testing.TB
-	keys    *mvcc.Keyspace
-	mem     *memstore.Store
-	batch   *store.Batch // receives the rows that are not flushed yet
-	index   uint64
-	shown   atomic.Pointer[mvcc.View]
-	hub     *Hub
-	history []*mvcc.Event
+	t        testing.TB
+	keys     *mvcc.Keyspace
+	mem      *memstore.Store
+	batch    *store.Batch // receives the rows that are not flushed yet
+	index    uint64
+	shown    atomic.Pointer[mvcc.View]
+	hub      *Hub
+	history  []*mvcc.Event
+	rowsRead atomic.Int64
 }
 
 func newKeyspace(t testing.TB, o Options) *keyspace {
@@ -38,12 +39,35 @@ func newKeyspace(t testing.TB, o Options) *keyspace {
 	testkit.Must(t, err)
 	defer r.Close()
 	// Without a cache, stored events are read from the store.
-	k.keys, err = mvcc.Load(mvcc.Options{CacheBytes: -1, BulkKeys: 2, PackAbove: 1}, k.mem.Read, r, func(mvcc.Key, int64) {})
+	k.keys, err = mvcc.Load(mvcc.Options{CacheBytes: -1, BulkKeys: 2, PackAbove: 1}, k.openReader, r, func(mvcc.Key, int64) {})
 	testkit.Must(t, err)
 	k.keys.SetBatch(k.batch)
 	k.shown.Store(k.keys.View())
 	k.hub = New(o, k.shown.Load, slog.New(slog.DiscardHandler), prometheus.NewRegistry())
 	return k
+}
+
+func (k *keyspace) openReader() (store.Reader, error) {
+	r, err := k.mem.Read()
+	return countingReader{r, &k.rowsRead}, err
+}
+
+// countingReader counts the rows that are read.
+type countingReader struct {
+	store.Reader
+	rows *atomic.Int64
+}
+
+func (r countingReader) Value(bucket store.Bucket, key []byte) []byte {
+	r.rows.Add(1)
+	return r.Reader.Value(bucket, key)
+}
+
+func (r countingReader) Scan(bucket store.Bucket, from, to []byte, visit func(key, value []byte) bool) {
+	r.Reader.Scan(bucket, from, to, func(key, value []byte) bool {
+		r.rows.Add(1)
+		return visit(key, value)
+	})
 }
 
 // run starts the hub and stops it at the end of the test.

@@ -93,14 +93,15 @@ func (l *Large) visit(ctx context.Context, from mvcc.Revision, visit func(e *mvc
 func (l *Large) step(view *mvcc.View, from mvcc.Revision, visit func(*mvcc.Event, []byte) bool) (next mvcc.Revision, more bool, err error) {
 	spec := &l.watcher.spec
 	log := l.watcher.sink.hub.logger
-	groups, next, err := view.Events(spec.Span, from, mvcc.EventLimit{Revisions: 1, Bytes: 1, RevisionBytes: largeStepBytes})
+	result, err := view.Events(mvcc.EventQuery{Span: spec.Span, From: from, Revisions: 1, Bytes: 1, RevisionBytes: largeStepBytes})
 	if err != nil {
 		return from, false, err
 	}
-	if len(groups) == 0 || groups[0].Revision != from.Main {
+	next = result.Next
+	if len(result.Groups) == 0 || result.Groups[0].Revision != from.Main {
 		return next, false, mvcc.ErrCompacted // only a compaction removes events
 	}
-	for _, e := range groups[0].Events {
+	for _, e := range result.Groups[0].Events {
 		if !spec.wants(e) {
 			continue
 		}

@@ -73,19 +73,19 @@ func (o Options) complete() Options {
 //
 // Events reach a sink on one of two paths. On the live path, Publish queues the events in the
 // inbox, and the hub's goroutine matches them against groups of watchers, encodes them once per
-// group, and appends them to the sinks. On the catch-up path, a worker reads one watcher's events
-// from the MVCC history. Whenever a queue on the live path is full, the affected watchers move to
-// the catch-up path. A slow client therefore falls behind, but loses nothing unless its history is
-// compacted.
+// group, and appends them to the sinks. On the catch-up path, a worker reads the MVCC history,
+// either for one watcher alone or in a sharedScan. Whenever a queue on the live path is full, the
+// affected watchers move to the catch-up path. A slow client therefore falls behind, but loses
+// nothing unless its history is compacted.
 //
 // A watcher is in one of these states:
 //
 //	synced      It is in a group, and the hub's goroutine delivers to it. It becomes
 //	            unsynced if its events exceed a memory limit, if the inbox overflows,
 //	            or if a snapshot replaces the keyspace.
-//	unsynced    It is in exactly one place: the unsynced queue, a worker, its sink's
-//	            blocked list, or the budget's waiting list. It becomes synced when
-//	            its next revision is greater than Hub.distributed.
+//	unsynced    It is in exactly one place: the unsynced queue, a worker, a shared scan,
+//	            its sink's blocked list, or the budget's waiting list. It becomes synced
+//	            when its next revision is greater than Hub.distributed.
 //	failed      Its history was compacted or could not be read. It receives nothing
 //	            more, but stays in its sink until the owner cancels it.
 //	canceled    The owner canceled it, or closed its sink.
@@ -120,11 +120,16 @@ type Hub struct {
 	// for one step of each.
 	closeMu sync.Mutex
 
-	// mu guards the following fields and all watchers. Lock order: mu, then Sink.mu.
+	// handover lets a watcher become synced however fast writes arrive. The hub's goroutine locks it
+	// to advance distributed. A worker that has read up to the end of its view holds it for reading,
+	// while it reads the revisions that were distributed in the meantime.
+	handover sync.RWMutex
+
+	// mu guards the following fields and all watchers. Lock order: handover, mu, then Sink.mu.
 	mu               sync.Mutex
 	distributed      int64 // revision up to which synced watchers have received all events
 	groups           groupIndex
-	unsynced         fifo // watchers that wait for a catch-up worker
+	unsynced         catchUpQueue
 	progressRequests []*progressRequest
 	moreUnsynced     *sync.Cond // signals catch-up workers
 	closed           bool
@@ -144,7 +149,7 @@ func New(o Options, source func() *mvcc.View, log *slog.Logger, registry prometh
 	h.moreUnsynced = sync.NewCond(&h.mu)
 	h.budget.total = int64(h.options.TotalBytes)
 	h.budget.overdrawn = map[any]struct{}{}
-	h.groups.singles = map[string]*group{}
+	h.groups = newGroupIndex()
 	h.inbox.wake = make(chan struct{}, 1)
 	h.sending.done = make(chan struct{}, 1)
 	h.metrics = newMetrics(h, registry)
@@ -250,6 +255,8 @@ func (h *Hub) stop() {
 
 // distribute passes a publication to the synced watchers.
 func (h *Hub) distribute(p publication) {
+	h.handover.Lock()
+	defer h.handover.Unlock()
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if p.revision <= h.distributed { // unsyncAll has already left these events to the catch-up workers.
@@ -332,7 +339,7 @@ func (h *Hub) deliver(g *group, b *batch, enc *encoder) {
 			if w.next > b.last {
 				continue
 			}
-			later := enc.batch(enc.eventsFrom(b, w.next), g.prevKV)
+			later := enc.batch(enc.eventsFrom(b.matched, w.next), g.prevKV)
 			part = &later
 		}
 		ok, needsWake := w.sink.tryPushEvents(w, part)
@@ -351,12 +358,15 @@ func (h *Hub) deliver(g *group, b *batch, enc *encoder) {
 // unsyncAll makes all watchers unsynced, because the events up to revision rev can only be
 // read from history.
 func (h *Hub) unsyncAll(rev int64) {
+	h.handover.Lock()
+	defer h.handover.Unlock()
 	h.mu.Lock()
 	defer h.mu.Unlock()
+	missed := h.distributed + 1
+	h.distributed = rev // first, because it determines the watchers' lag
 	for _, g := range h.groups.all() {
-		h.unsyncGroup(g, h.distributed+1)
+		h.unsyncGroup(g, missed)
 	}
-	h.distributed = rev
 	h.replyToProgress()
 }
 

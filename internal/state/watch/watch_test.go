@@ -228,7 +228,7 @@ func TestProgressIsNotBehindEventsFromHistory(t *testing.T) {
 	k.expect(s, Created, w)
 	s.RequestProgress() // waits for revision 4
 	newest := k.put("a", "x")
-	k.hub.catchUpOnce(k.hub.nextUnsynced())
+	k.hub.takeTurn()
 	if events := k.decode(k.expect(s, Events, w)); events[len(events)-1].Kv.ModRevision != newest {
 		t.Fatalf("the history is %v", events)
 	}

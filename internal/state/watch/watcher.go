@@ -33,7 +33,8 @@ type Watcher struct {
 	sink *Sink
 	spec Spec
 
-	// Hub.mu guards the fields from next to state.
+	// Hub.mu guards the fields from next to state. But a catch-up worker that has taken the watcher
+	// from its queue owns next and mustAdvance, until it gives the watcher back.
 	//
 	// next is the first revision that the watcher needs. While the watcher is synced, the field is
 	// not advanced for each event. It is then only a lower bound: the hub skips earlier revisions.
@@ -43,8 +44,9 @@ type Watcher struct {
 	sinkPos  int32  // position in sink.watchers
 	// nextBytes is the cost of the history batch that starts at w.next, capped just above
 	// guaranteedBytes. It is 0 if unknown.
-	nextBytes int32
-	state     watcherState
+	nextBytes   int32
+	mustAdvance bool // see sharedScan.release
+	state       watcherState
 
 	// Sink.mu guards the fields below.
 	lastMessage *Message // queued message to which events may be appended, or nil
@@ -149,8 +151,7 @@ func (h *Hub) addUnsynced(w *Watcher) {
 	if w.sink.blockIfFull(w) {
 		return
 	}
-	h.unsynced.push(w)
-	h.moreUnsynced.Signal()
+	h.queueLocked(w, false)
 }
 
 // stopWatcher stops delivery to a watcher. The watcher stays in its sink. An unsynced watcher also
@@ -170,29 +171,4 @@ func (w *Watcher) setState(s watcherState) {
 		w.sink.hub.unsyncedCount.Add(1)
 	}
 	w.state = s
-}
-
-// fifo is an unbounded queue, which holds each watcher at most once.
-type fifo struct {
-	items []*Watcher
-	head  int
-}
-
-func (q *fifo) push(w *Watcher) { q.items = append(q.items, w) }
-
-func (q *fifo) pop() *Watcher {
-	if q.head == len(q.items) {
-		return nil
-	}
-	w := q.items[q.head]
-	q.items[q.head] = nil
-	q.head++
-	if q.head == len(q.items) {
-		q.items = q.items[:0]
-		q.head = 0
-	} else if q.head > 1024 && q.head*2 > len(q.items) {
-		q.items = q.items[:copy(q.items, q.items[q.head:])]
-		q.head = 0
-	}
-	return w
 }

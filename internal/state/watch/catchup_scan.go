@@ -1,0 +1,204 @@
+package watch
+
+import (
+	"cmp"
+	"slices"
+
+	"kvd/internal/base/threshold"
+	"kvd/internal/state/mvcc"
+)
+
+const (
+	// scanStepSkips is how many changes one step of a shared scan skips, which takes about a
+	// millisecond.
+	scanStepSkips = threshold.ScanStepSkips
+	// scanStepMessages limits what one step encodes for all groups together, as a multiple of the
+	// size of a message.
+	scanStepMessages = 4
+)
+
+// sharedScan reads the history once for many watchers that have to skip most of it. Like the hub,
+// it matches each event against groups of watchers, and encodes it once per group.
+//
+// The scan handles only the common case. A watcher leaves it if its sink is full, or if its events
+// do not fit into a message, and all watchers leave after an error. They continue alone, where
+// large revisions and compactions are handled. No watcher joins a scan that has begun.
+//
+// Invariant: each watcher of the scan has received its events before max(Watcher.next, next).
+//
+// One worker at a time owns the scan. The groups are not the hub's, so matching needs no lock, and a
+// canceled watcher stays in its group until the scan notices it.
+type sharedScan struct {
+	hub    *Hub
+	index  groupIndex // the groups that still have watchers, which are sorted by Watcher.next
+	groups []*group
+	next   int64 // first revision that has not been scanned
+	// until is the newest revision at the start. The scan ends after it, so that continuing writes
+	// cannot postpone the next scan forever.
+	until int64
+}
+
+// scanTurn performs one step of a class's shared scan, which it first starts if necessary.
+func (h *Hub) scanTurn(class *lagClass) {
+	if class.scan == nil {
+		h.mu.Lock()
+		watchers := class.sparse
+		class.sparse = nil
+		h.mu.Unlock()
+		class.scan = h.newSharedScan(watchers)
+	}
+	if !class.scan.advance() {
+		class.scan = nil
+	}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	class.scanning = false
+}
+
+func (h *Hub) newSharedScan(watchers []*Watcher) *sharedScan {
+	threshold.Crossed(threshold.SharedScan)
+	slices.SortFunc(watchers, func(a, b *Watcher) int { return cmp.Compare(a.next, b.next) })
+	s := &sharedScan{hub: h, index: newGroupIndex(), next: watchers[0].next, until: h.source().Revision()}
+	for _, w := range watchers {
+		g := s.index.group(&w.spec)
+		if len(g.watchers) == 0 {
+			s.groups = append(s.groups, g)
+		}
+		g.watchers = append(g.watchers, w)
+	}
+	return s
+}
+
+// advance performs one step, and reports whether the scan continues.
+func (s *sharedScan) advance() bool {
+	if !s.hasWatchers() {
+		return false
+	}
+	h := s.hub
+	view := h.source()
+	ok := s.step(view)
+	if ok && s.next <= s.until {
+		return true
+	}
+	if ok && s.next > view.Revision() {
+		h.handover.RLock()
+		defer h.handover.RUnlock()
+		for view = h.source(); ok && s.next <= view.Revision(); {
+			ok = s.step(view)
+		}
+	}
+	for _, g := range s.groups {
+		for _, w := range g.watchers {
+			s.release(w, s.next, !ok)
+		}
+	}
+	return false
+}
+
+// hasWatchers reports whether any watcher still needs the scan. It drops the canceled ones that it
+// examines.
+func (s *sharedScan) hasWatchers() bool {
+	s.hub.mu.Lock()
+	defer s.hub.mu.Unlock()
+	for ; len(s.groups) > 0; s.groups = s.groups[1:] {
+		for g := s.groups[0]; len(g.watchers) > 0; s.setWatchers(g, g.watchers[1:]) {
+			if g.watchers[0].state == stateUnsynced {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+func (s *sharedScan) setWatchers(g *group, watchers []*Watcher) {
+	g.watchers = watchers
+	if len(watchers) == 0 {
+		s.index.remove(g)
+	}
+}
+
+// step reads and delivers the next part of the history. It returns false if the watchers must read
+// the next revision alone, because it is too large or cannot be read.
+func (s *sharedScan) step(view *mvcc.View) bool {
+	h := s.hub
+	q := h.historyQuery(mvcc.AllKeys(), s.next)
+	q.Match = s.index.contains
+	q.Skips = scanStepSkips
+	q.FinishRevision = true
+	result, err := view.Events(q)
+	if err != nil || result.Next.Main == s.next {
+		return false
+	}
+	s.next = result.Next.Main
+	enc := encoder{view: view, logger: h.logger, remaining: min(q.RevisionBytes, scanStepMessages*q.Bytes)}
+	for _, g := range s.match(&enc, wholeRevisions(result)) {
+		s.deliver(g, &enc, q.Bytes)
+		g.matched = g.matched[:0]
+	}
+	return true
+}
+
+// match adds events to enc, and returns the groups that want any of them. If overlapping groups want
+// more than enc may encode, it lowers s.next and leaves the later revisions to the next step.
+func (s *sharedScan) match(enc *encoder, revisions []*mvcc.RevisionEvents) (matched []*group) {
+	bytes := 0
+	for _, r := range revisions {
+		if bytes >= enc.remaining {
+			s.next = r.Revision
+			break
+		}
+		for _, e := range r.Events {
+			s.index.visit(e.Key(), func(g *group) {
+				if !g.wants(e) || r.Revision < g.watchers[0].next {
+					return
+				}
+				if len(g.matched) == 0 {
+					matched = append(matched, g)
+				}
+				g.matched = append(g.matched, int32(len(enc.events)))
+				bytes += e.Size(nil)
+			})
+			enc.events = append(enc.events, e)
+		}
+	}
+	return matched
+}
+
+// deliver queues a group's matched events for its watchers, and removes the watchers that cannot
+// take them.
+func (s *sharedScan) deliver(g *group, enc *encoder, maxBytes int) {
+	fits := enc.fitting(g.matched, g.prevKV, maxBytes) == len(g.matched)
+	var b batch
+	staying := g.watchers[:0]
+	for _, w := range g.watchers {
+		wanted := enc.eventsFrom(g.matched, w.next)
+		if len(wanted) == 0 {
+			w.next = max(w.next, s.next)
+			staying = append(staying, w)
+			continue
+		}
+		w.next = enc.events[wanted[0]].Revision().Main
+		if !fits {
+			s.release(w, w.next, true)
+			continue
+		}
+		if len(wanted) != len(b.matched) {
+			b = enc.batch(wanted, g.prevKV)
+		}
+		if s.hub.deliverHistory(w, &history{batch: b, next: s.next}) {
+			staying = append(staying, w)
+		}
+	}
+	s.setWatchers(g, staying)
+}
+
+// release hands back a watcher that has received its events before revision next. If mustAdvance
+// is true, the watcher reads that revision alone, however much it has to skip. It would otherwise
+// return to a scan that cannot serve it.
+func (s *sharedScan) release(w *Watcher, next int64, mustAdvance bool) {
+	w.next = max(w.next, next)
+	w.mustAdvance = mustAdvance
+	if s.hub.deliverHistory(w, &history{next: w.next}) {
+		s.hub.requeue(w, false)
+	}
+}

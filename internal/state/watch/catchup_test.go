@@ -1,0 +1,82 @@
+package watch
+
+import (
+	"fmt"
+	"testing"
+
+	"kvd/internal/state/mvcc"
+)
+
+// largeRangeKeys is more than the index looks up.
+const largeRangeKeys = 2000
+
+// churn makes the given number of changes to ten keys below "busy", and stores them.
+func (k *keyspace) churn(changes int) {
+	for range changes / 10 {
+		k.write(func(w *mvcc.WriteTxn) {
+			for i := range 10 {
+				w.Put(fmt.Append(nil, "busy", i), nil, 0)
+			}
+		})
+	}
+	k.flush()
+}
+
+// distribute does the work of a hub that is not running.
+func (k *keyspace) distribute() {
+	published, discarded := k.hub.inbox.takeAll()
+	if discarded > 0 {
+		k.hub.unsyncAll(discarded)
+	}
+	k.hub.distributeAll(published)
+}
+
+func TestCatchUpDoesNotReadTheHistoryOncePerWatcher(t *testing.T) {
+	const watchers, changes = 50, 30_000
+	const oneScan = changes + largeRangeKeys + watchers*300
+	key := func(i int) []byte { return fmt.Appendf(nil, "a%05d", i) }
+	for _, c := range []struct {
+		name            string
+		spec            func(i int) Spec
+		events, maxRows int
+	}{
+		// The rows of a bulk deletion are found by binary search.
+		{"single keys", func(i int) Spec { return Spec{Span: mvcc.Span{Key: key(i)}} }, 1, watchers * 15},
+		{"small ranges", func(i int) Spec { return Spec{Span: mvcc.Span{Key: key(i), End: key(i + 10)}} }, 10, watchers * 35},
+		{"one large range", func(int) Spec { return Spec{Span: mvcc.Span{Key: key(900), End: []byte("b")}} }, 100, oneScan},
+		{"overlapping large ranges", func(i int) Spec { return Spec{Span: mvcc.Span{Key: key(900), End: key(9000 + i)}} }, 100, oneScan},
+		{"filtered busy keys", func(int) Spec { return Spec{Span: prefix("busy"), NoPuts: true} }, 1, oneScan},
+	} {
+		for _, cause := range []string{"resumed", "snapshot"} {
+			t.Run(c.name+"/"+cause, func(t *testing.T) {
+				k := newKeyspace(t, Options{Workers: 1})
+				k.fill(largeRangeKeys, 1)
+				k.distribute()
+				s, from := k.hub.NewSink(), k.keys.Revision()+1
+				k.churn(changes / 2)
+				k.write(func(w *mvcc.WriteTxn) { w.Delete(mvcc.Span{Key: key(0), End: key(1000)}, nil) })
+				k.remove("busy0")
+				k.churn(changes / 2)
+				if cause == "resumed" {
+					k.distribute()
+				}
+				for i := range watchers {
+					spec := c.spec(i)
+					spec.From = from
+					k.watch(s, spec)
+				}
+				k.hub.Reset()
+				k.distribute()
+				k.run()
+				k.until(func() bool { return k.hub.unsyncedCount.Load() == 0 })
+				events := 0
+				for m := s.Take(); m != nil; m = s.Take() {
+					events += m.Count
+				}
+				if rows := int(k.rowsRead.Load()); events != watchers*c.events || rows > c.maxRows {
+					t.Errorf("read %d rows for %d events, want at most %d for %d", rows, events, c.maxRows, watchers*c.events)
+				}
+			})
+		}
+	}
+}
