@@ -85,6 +85,7 @@ func TestAProxyIsReadyOnceAMemberIsConnected(t *testing.T) {
 func TestAProxyReportsItsHealthAndEndpoints(t *testing.T) {
 	t.Parallel()
 	place, nowhere := testkit.FreeAddress(t), testkit.FreeAddress(t)
+	place, nowhere = min(place, nowhere), max(place, nowhere) // The proxy lists its endpoints in sorted order.
 	member := start(t, append(flags(t.TempDir()), "--listen-client-urls=http://"+place)...)
 	metrics := "http://" + testkit.FreeAddress(t)
 	p := start(t, proxyFlags(t.TempDir(), "http://"+place+",http://"+nowhere, "--listen-metrics-urls="+metrics, "--proxy=readonly", "--host-whitelist=127.0.0.1")...)

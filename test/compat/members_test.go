@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"regexp"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -122,11 +123,37 @@ func (s *membership) begin(t *testing.T, size int) {
 		Size: size, Member: func(_ int, o *oracle.Options) { o.Env = asEtcd },
 	})
 	s.clients = map[*oracle.Member]*clientv3.Client{}
-	s.ids, s.spare = map[string]uint64{}, map[string]string{}
-	for _, word := range []string{"$peer4", "$peer5", "$peer6", "$peer7", "$client4", "$client5"} {
-		s.spare[word] = "http://" + testkit.FreeAddress(t)
-	}
+	s.ids = map[string]uint64{}
+	s.spare = spareURLs(func() string { return testkit.FreeAddress(t) })
 	s.moveLeaderTo("m1")
+}
+
+// spareURLs reserves the URLs of future members, by the words that stand for them. Servers sort a member's
+// URLs, so the words must have the same order in every session, whichever ports it gets.
+func spareURLs(reserve func() string) map[string]string {
+	words := []string{"$peer4", "$peer5", "$peer6", "$peer7", "$client4", "$client5"}
+	addresses := make([]string, len(words))
+	for i := range addresses {
+		addresses[i] = reserve()
+	}
+	slices.Sort(addresses)
+	urls := map[string]string{}
+	for i, word := range words {
+		urls[word] = "http://" + addresses[i]
+	}
+	return urls
+}
+
+func TestSpareURLsKeepTheirOrderWhenPortsFall(t *testing.T) {
+	t.Parallel()
+	port := 20000
+	urls := spareURLs(func() string {
+		port--
+		return fmt.Sprint("127.0.0.1:", port)
+	})
+	if !slices.IsSorted([]string{urls["$peer4"], urls["$peer5"], urls["$peer6"], urls["$peer7"]}) {
+		t.Errorf("the peer URLs are out of order: %v", urls)
+	}
 }
 
 // everyFormat of what has a table.
