@@ -5,8 +5,10 @@ import (
 	"errors"
 	"log/slog"
 	"path/filepath"
+	"sync"
 	"time"
 
+	"kvd/internal/base/clock"
 	"kvd/internal/cluster/autopilot"
 	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/cluster/survey"
@@ -96,8 +98,9 @@ func (c *cluster) unwritableVoters(ctx context.Context) []member.ID {
 
 // transferLeadership makes another voter the leader before this member stops, so that clients do
 // not have to wait for an election. It calls progress before it starts the transfer.
-func (c *cluster) transferLeadership(ctx context.Context, progress func(string)) {
-	if !c.replica.Status().Leading() {
+func (c *cluster) transferLeadership(ctx context.Context, electionTimeout time.Duration, progress func(string)) {
+	before := c.replica.Status()
+	if !before.Leading() {
 		return
 	}
 	if len(c.otherVoters()) == 0 {
@@ -110,13 +113,44 @@ func (c *cluster) transferLeadership(ctx context.Context, progress func(string))
 	}
 	progress("stopping: transferring leadership to " + to.String())
 	began := time.Now()
+	ctx, cancel := context.WithCancel(ctx)
+	var watching sync.WaitGroup
+	watching.Go(func() {
+		awaitStepDown(ctx, c.replica.Status, before.Term, electionTimeout)
+		cancel()
+	})
 	err := c.replica.Transfer(ctx, to)
+	cancel()
+	watching.Wait()
 	switch {
-	case err == nil:
+	case err == nil, member.ID(c.replica.Status().Leader) == to:
 		c.logger.Info("transferred leadership", "to", to.String(), "took", time.Since(began))
 	case errors.Is(err, context.Canceled):
+		c.logger.Info("no longer the leader; stopping without waiting for the leadership transfer", "to", to.String())
 	default:
 		c.logger.Warn("failed to transfer leadership", "to", to.String(), "error", err)
+	}
+}
+
+// awaitStepDown returns when the leader of the given term has nothing left to transfer, or ctx is done.
+//
+// A leader whose followers have stopped too steps down within its term. If it kept serving, it would cancel
+// the watches that require a leader, whereas clients resume the watches of a member that stops.
+//
+// A later term without a leader is an election, which every successful transfer passes through. The candidate
+// may need this member's vote, so the wait continues for one election timeout. Watches survive at least two.
+func awaitStepDown(ctx context.Context, status func() replica.Status, term uint64, electionTimeout time.Duration) {
+	lastLed := time.Now()
+	for now := range clock.Every(ctx, electionTimeout/10) {
+		s := status()
+		if s.Leading() {
+			lastLed = now
+			continue
+		}
+		electing := s.Leader == 0 && s.Term > term
+		if !electing || now.Sub(lastLed) > electionTimeout {
+			return
+		}
 	}
 }
 

@@ -6,8 +6,12 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
+	"go.etcd.io/raft/v3"
+
+	"kvd/internal/replica"
 	"kvd/internal/testkit"
 )
 
@@ -89,6 +93,35 @@ func TestStoppingLeaderTransfersLeadership(t *testing.T) {
 	term := testkit.Value(next.dial(t).Put(ctx, "k", "v"))(t).Header.RaftTerm
 	// The term of the put began at the old leader's request, and before the old leader exited.
 	testkit.Contains(t, logsAtExit, "received MsgTimeoutNow", fmt.Sprintf("%s became leader at term %d", successor, term))
+}
+
+func TestStoppingLeaderWaitsOnlyWhileItsTransferCanSucceed(t *testing.T) {
+	const change, limit = 2 * time.Second, 7 * time.Second
+	leading := replica.Status{Member: 1, Leader: 1, Term: 5, State: raft.StateLeader}
+	for name, c := range map[string]struct {
+		after replica.Status
+		want  time.Duration
+	}{
+		"it still leads":             {leading, limit},
+		"it has lost quorum":         {replica.Status{Member: 1, Term: 5}, change},
+		"another member leads":       {replica.Status{Member: 1, Leader: 3, Term: 6}, change},
+		"a candidate needs its vote": {replica.Status{Member: 1, Term: 6}, change + time.Second},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			ctx, cancel := context.WithTimeout(t.Context(), limit)
+			defer cancel()
+			began := time.Now()
+			awaitStepDown(ctx, func() replica.Status {
+				if time.Since(began) < change {
+					return leading
+				}
+				return c.after
+			}, leading.Term, time.Second)
+			if took := time.Since(began); took != c.want {
+				t.Errorf("%s: waited %v, want %v", name, took, c.want)
+			}
+		})
+	}
 }
 
 // The leader of a two-member cluster is removed, and the other member continues as a single-member

@@ -235,7 +235,7 @@ func (m *memberRole) stop(ctx context.Context) error {
 	m.replica.StopCampaigning()
 	m.status.stopping("stopping")
 	m.logger.LogAttrs(ctx, slog.LevelInfo, "stopping", systemd.Message(systemd.MessageStopping))
-	m.cluster.transferLeadership(ctx, m.status.stopStep)
+	m.cluster.transferLeadership(ctx, m.config.Raft.ElectionTimeout, m.status.stopStep)
 	m.stopServices()
 	m.status.stopStep("stopping: closing the WAL and the database")
 	if err := m.closeData(); err != nil {

@@ -16,6 +16,8 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -171,4 +173,24 @@ func TestHangupReloadsTheLogLevel(t *testing.T) {
 		t.Errorf("the watch from before: %v, %v", r, err)
 	}
 	m.Stop()
+}
+
+// When all members stop together, the leader may choose a successor that never responds. Its clients must see a
+// stopped member, after which they resume their watches, and not "no leader", which cancels them.
+func TestLeaderThatStopsWithItsFollowersCancelsNoWatch(t *testing.T) {
+	t.Parallel()
+	c := oracle.StartCluster(t, []oracle.Binary{oracle.UnderTest(t)}, oracle.ClusterOptions{})
+	c.WaitStreams()
+	leader := c.AgreedLeader()
+	stream := testkit.Value(pb.NewWatchClient(c.Dial(leader)).Watch(clientv3.WithRequireLeader(t.Context())))(t)
+	create := &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("k")}}
+	testkit.Must(t, stream.Send(&pb.WatchRequest{RequestUnion: create}))
+	testkit.Value(stream.Recv())(t)
+	for _, follower := range c.Others(leader) {
+		c.Pause(follower) // It stays connected, like a member that has only begun to stop.
+	}
+	c.Members[leader].Stop()
+	if _, err := stream.Recv(); status.Code(err) != codes.Unavailable || errors.Is(err, rpctypes.ErrGRPCNoLeader) {
+		t.Errorf("the watch ended with %v, from which clients do not resume", err)
+	}
 }
