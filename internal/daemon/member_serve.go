@@ -102,7 +102,7 @@ func (m *memberRole) connect() (err error) {
 	}
 	m.registerMetrics()
 	registerSettings(m.registry, m.config)
-	m.info.live.Store(&liveMember{m.replica, m.api, &m.space.disks, m.transport, m.restarts})
+	m.info.live.Store(&liveMember{m.replica, m.api, &m.space.disks, m.transport, m.restarts, m.hub})
 	m.in.Logger.Describe(m.describe)
 	return nil
 }

@@ -8,6 +8,7 @@ import (
 	"strconv"
 	"strings"
 	"sync/atomic"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -15,12 +16,14 @@ import (
 	"kvd/internal/api"
 	"kvd/internal/api/httpapi"
 	"kvd/internal/base/metric"
+	"kvd/internal/base/prose"
 	"kvd/internal/cluster/restart"
 	"kvd/internal/doctor/notice"
 	"kvd/internal/doctor/symptom"
 	"kvd/internal/replica"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
+	"kvd/internal/state/watch"
 	"kvd/internal/systemd"
 )
 
@@ -135,6 +138,7 @@ type liveMember struct {
 	disks     *diskMonitor
 	transport *peer.Transport
 	restarts  *restart.Coordinator
+	hub       *watch.Hub
 }
 
 // httpMember returns the callbacks through which the HTTP API reads the member's state.
@@ -192,7 +196,20 @@ func (i *memberInfo) warnings() symptom.List {
 	if live == nil {
 		return nil
 	}
-	return symptom.Merge(live.disks.symptoms(), live.transport.Symptoms(), live.restarts.Symptoms(), i.monitor.symptoms())
+	return symptom.Merge(live.disks.symptoms(), live.transport.Symptoms(), live.restarts.Symptoms(), i.monitor.symptoms(),
+		watchSymptoms(live.hub))
+}
+
+// maxCatchUp is how long a watcher may stay unsynced before the member reports it.
+const maxCatchUp = 10 * time.Second
+
+func watchSymptoms(hub *watch.Hub) symptom.List {
+	lagging := hub.Lagging(maxCatchUp)
+	if lagging == 0 {
+		return nil
+	}
+	text := fmt.Sprintf("watch events are late: %s unsynced for over %s", prose.Plural(lagging, "watcher"), maxCatchUp)
+	return symptom.List{{Kind: symptom.WatchersLag, Text: text}}
 }
 
 func (i *memberInfo) hasLeader() bool {

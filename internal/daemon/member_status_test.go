@@ -1,10 +1,15 @@
 package daemon
 
 import (
+	"context"
+	"strings"
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
 	"kvd/internal/replica"
+	"kvd/internal/testkit"
 )
 
 func TestStartupStatusNamesWhatItWaitsFor(t *testing.T) {
@@ -37,4 +42,31 @@ func TestTheStatusLineShowsTheWorstSymptom(t *testing.T) {
 			t.Errorf("%q, want %q", got, want)
 		}
 	}
+}
+
+func TestWatcherThatStaysUnsyncedIsASymptom(t *testing.T) {
+	testkit.Slow(t)
+	t.Parallel()
+	const lags = `kvd_symptom{kind="watchers-lag"}`
+	d := start(t, flags(t.TempDir())...)
+	c := d.dial(t)
+	ctx, cancel := context.WithTimeout(t.Context(), testkit.Timeout)
+	defer cancel()
+	stream := testkit.Value(pb.NewWatchClient(d.dial(t).ActiveConnection()).Watch(ctx))(t)
+	create := &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("k")}}
+	testkit.Must(t, stream.Send(&pb.WatchRequest{RequestUnion: create}))
+	testkit.Value(stream.Recv())(t)
+	began := time.Now()
+	const events = 32 // of 1 MiB each, which exceeds the sink and gRPC's largest window together
+	for range events {
+		testkit.Must(t, put(t, c, "k", strings.Repeat("v", 1<<20)))
+	}
+	d.expectMetrics(t, map[string]float64{lags: 1})
+	if took := time.Since(began); took < maxCatchUp {
+		t.Errorf("the watcher was reported after only %v", took)
+	}
+	for received := 0; received < events; {
+		received += len(testkit.Value(stream.Recv())(t).Events)
+	}
+	d.expectMetrics(t, map[string]float64{lags: 0})
 }

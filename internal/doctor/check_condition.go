@@ -8,7 +8,7 @@ import (
 	"kvd/internal/doctor/symptom"
 )
 
-// This file checks for members that respond but write slowly or not at all.
+// This file checks for members that respond, but write or deliver events slowly or not at all.
 
 const (
 	inspectDisk   = "on the member's host, check the disk (`iostat -x 1`, `journalctl -k`) and which other processes use it"
@@ -132,6 +132,18 @@ func (e *examination) checkReplication(r *report) {
 				severity = Warning
 			}
 			r.add(severity, m.Label()+": "+s.Text, remedy).about(m).dueTo(e.causeOfStall(m, s.Kind))
+		}
+	}
+}
+
+// checkWatches reports watchers that stay unsynced. It has no passing finding, because etcd and older
+// versions of kvd do not report the symptom.
+func (e *examination) checkWatches(r *report) {
+	for _, m := range e.Members {
+		if s, found := m.symptom(symptom.WatchersLag); found {
+			r.add(Warning, m.Label()+": "+s.Text,
+				"check the CPU load on the member's host (`top`). If it is low, look for a client that reads its events too slowly: "+
+					"`kvctl top --users --cluster` shows which users have watches").about(m)
 		}
 	}
 }

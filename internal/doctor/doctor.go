@@ -169,6 +169,7 @@ func (e *examination) diagnose() (all []Finding) {
 		{"data", e.checkData},
 		{"backup", e.checkBackup},
 		{"latency", e.checkLatency},
+		{"watches", e.checkWatches},
 		{"clocks", e.checkClocks},
 		{"authority", e.checkCA},
 		{"access", e.checkAccess},

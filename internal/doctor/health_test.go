@@ -267,6 +267,10 @@ func TestStatusCountsWritersAndDoctorListsRootCausesFirst(t *testing.T) {
 			3, func(e *examination) { e.report(1, symptom.ResignedCommitStalled) },
 			"healthy: 3 of 3 voters are up; the cluster tolerates 1 failure", 1, "warning replication",
 		},
+		"watchers lag": {
+			3, func(e *examination) { e.report(1, symptom.WatchersLag) },
+			"healthy: 3 of 3 voters are up; the cluster tolerates 1 failure", 1, "warning watches",
+		},
 		"a starved CPU": {
 			3, func(e *examination) { e.report(1, symptom.CPUStarved) },
 			"healthy: 3 of 3 voters are up; the cluster tolerates 1 failure", 1, "warning cpu",

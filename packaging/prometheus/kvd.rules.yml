@@ -193,6 +193,16 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} closed {{ $value }} streams in the last hour because their clients did not read them.'
           description: 'The member''s logs have the addresses of these clients.'
+      # etcd_debugging_mvcc_slow_watcher_total also stays above 0 while new watchers keep catching up briefly.
+      - alert: KvdWatchersLag
+        expr: |-
+          kvd_symptom{job=~"kvd.*", kind="watchers-lag"} == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Watchers on {{ $labels.instance }} stay unsynced, so their clients receive events late.'
+          description: 'Check the CPU load of the host. If it is low, look for a client that reads its events too slowly.'
   - name: kvd-disk
     rules:
       - alert: KvdDiskHung

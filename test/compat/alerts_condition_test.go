@@ -48,6 +48,8 @@ func TestEachImpairmentFiresOneAlert(t *testing.T) {
 		"a blocked restart":          {symptoms("restart-blocked"), "KvdRestartUnsafe"},
 		"failing dials":              {symptoms("peer-dials-fail"), "KvdPeerDialsFail"},
 		"failing transfers":          {symptoms("snapshots-fail"), "KvdSnapshotTransfersFail"},
+		"lagging watchers":           {symptoms("watchers-lag"), "KvdWatchersLag"},
+		"many brief catch-ups":       {series{`etcd_debugging_mvcc_slow_watcher_total{job="kvd",instance="a"}`: "3+0x20"}, ""},
 		"a nearly full index":        {usage("kvd_index_bytes", "90+0x20", "kvd_index_quota_bytes", "100"), "KvdIndexQuotaLow"},
 		"an index without a quota":   {usage("kvd_index_bytes", "90+0x20", "kvd_index_quota_bytes", "0"), ""},
 		"a small flush budget":       {usage("kvd_flush_pending_bytes", "90+0x20", "kvd_flush_pending_limit_bytes", "100"), "KvdFlushBehind"},

@@ -45,6 +45,9 @@ const (
 	ResignedApplyStalled  Kind = "resigned-apply-stalled"
 
 	FrequentElections Kind = "frequent-elections"
+
+	// Watchers stay unsynced. This symptom is only reported, because one slow client can cause it.
+	WatchersLag Kind = "watchers-lag"
 )
 
 // Kinds returns all kinds, causes before their consequences.
@@ -54,6 +57,7 @@ func Kinds() []Kind {
 		DiskSpaceLow, InodesLow, PeerUnresolved, CheckFailed, PeerDialsFail, SnapshotsFail, VoterMissing, RestartBlocked,
 		WALSlow, DatabaseSlow, CPUStarved,
 		ResignedCommitStalled, ResignedHungDisk, ResignedSlowDisk, ResignedApplyStalled, FrequentElections,
+		WatchersLag,
 	}
 }
 

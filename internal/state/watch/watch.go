@@ -135,6 +135,7 @@ type Hub struct {
 	closed           bool
 
 	unsyncedCount atomic.Int64 // number of unsynced watchers, including blocked ones
+	unsyncedAges  unsyncedAges
 	budget        sinkBudget
 	inbox         inbox
 	sending       sendingSinks

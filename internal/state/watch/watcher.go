@@ -51,6 +51,8 @@ type Watcher struct {
 	// Sink.mu guards the fields below.
 	lastMessage *Message // queued message to which events may be appended, or nil
 	queued      int32    // number of messages in the sink's queue
+
+	unsyncedAt uint32 // key in unsyncedAges.counts, whose mutex guards it
 }
 
 type watcherState uint8
@@ -164,11 +166,16 @@ func (h *Hub) stopWatcher(w *Watcher, s watcherState) {
 }
 
 func (w *Watcher) setState(s watcherState) {
+	if w.state == s {
+		return
+	}
 	if w.state == stateUnsynced {
 		w.sink.hub.unsyncedCount.Add(-1)
+		w.sink.hub.unsyncedAges.remove(w)
 	}
 	if s == stateUnsynced {
 		w.sink.hub.unsyncedCount.Add(1)
+		w.sink.hub.unsyncedAges.add(w)
 	}
 	w.state = s
 }
