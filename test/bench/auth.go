@@ -14,7 +14,11 @@ import (
 	"google.golang.org/grpc/metadata"
 )
 
-const loginCallers = 64
+const (
+	loginCallers  = 64
+	benchUser     = "bench"
+	benchPassword = "benchpw-1"
+)
 
 // cpuOfOff is the server's CPU for an operation with authentication on, over that
 // with authentication off.
@@ -35,16 +39,13 @@ func withAuth(run func(ctx context.Context, st *stage, token string) (metrics, e
 		}
 		defer conn.Close()
 		users := pb.NewAuthClient(conn)
-		if err := makeUsers(ctx, users); err != nil {
+		if err := enableAuth(ctx, users); err != nil {
 			return nil, err
-		}
-		if _, err := users.AuthEnable(ctx, &pb.AuthEnableRequest{}); err != nil {
-			return nil, fmt.Errorf("turn authentication on: %w", err)
 		}
 		defer func() {
 			err = errors.Join(err, disableAuth(context.WithoutCancel(ctx), users))
 		}()
-		got, err := users.Authenticate(ctx, &pb.AuthenticateRequest{Name: "bench", Password: "benchpw-1"})
+		got, err := users.Authenticate(ctx, &pb.AuthenticateRequest{Name: benchUser, Password: benchPassword})
 		if err != nil {
 			return nil, fmt.Errorf("log in: %w", err)
 		}
@@ -52,9 +53,20 @@ func withAuth(run func(ctx context.Context, st *stage, token string) (metrics, e
 	}
 }
 
+// enableAuth creates the users and turns authentication on.
+func enableAuth(ctx context.Context, users pb.AuthClient) error {
+	if err := makeUsers(ctx, users); err != nil {
+		return err
+	}
+	if _, err := users.AuthEnable(ctx, &pb.AuthEnableRequest{}); err != nil {
+		return fmt.Errorf("turn authentication on: %w", err)
+	}
+	return nil
+}
+
 // makeUsers creates root, and the user bench, whose range permissions cover every key.
 func makeUsers(ctx context.Context, users pb.AuthClient) error {
-	for _, name := range []string{"root", "bench"} {
+	for _, name := range []string{"root", benchUser} {
 		_, err := users.UserAdd(ctx, &pb.AuthUserAddRequest{Name: name, Password: name + "pw-1"})
 		if err == nil {
 			_, err = users.RoleAdd(ctx, &pb.AuthRoleAddRequest{Name: name})
@@ -66,7 +78,7 @@ func makeUsers(ctx context.Context, users pb.AuthClient) error {
 			return fmt.Errorf("make user %s: %w", name, err)
 		}
 	}
-	_, err := users.RoleGrantPermission(ctx, &pb.AuthRoleGrantPermissionRequest{Name: "bench", Perm: &authpb.Permission{
+	_, err := users.RoleGrantPermission(ctx, &pb.AuthRoleGrantPermissionRequest{Name: benchUser, Perm: &authpb.Permission{
 		PermType: authpb.READWRITE, Key: []byte{0}, RangeEnd: []byte{0},
 	}})
 	return err
@@ -81,7 +93,7 @@ func disableAuth(ctx context.Context, users pb.AuthClient) error {
 	if _, err := users.AuthDisable(metadata.AppendToOutgoingContext(ctx, "token", got.Token), &pb.AuthDisableRequest{}); err != nil {
 		return fmt.Errorf("turn authentication off: %w", err)
 	}
-	for _, name := range []string{"root", "bench"} {
+	for _, name := range []string{"root", benchUser} {
 		if _, err := users.UserDelete(ctx, &pb.AuthUserDeleteRequest{Name: name}); err != nil {
 			return err
 		}
@@ -186,7 +198,7 @@ func login(ctx context.Context, st *stage, _ string) (metrics, error) {
 func loginOp(conn *grpc.ClientConn) op {
 	users := pb.NewAuthClient(conn)
 	return func(ctx context.Context) error {
-		got, err := users.Authenticate(ctx, &pb.AuthenticateRequest{Name: "bench", Password: "benchpw-1"})
+		got, err := users.Authenticate(ctx, &pb.AuthenticateRequest{Name: benchUser, Password: benchPassword})
 		if err == nil && got.Token == "" {
 			err = errors.New("logged in without a token")
 		}

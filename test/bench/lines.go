@@ -19,6 +19,8 @@ type goal struct {
 	ratio float64
 	more  bool // the ratio is a minimum rather than a maximum
 	own   bool // the target applies to kvd's absolute figure
+
+	versus string // a workload; kvd's result there replaces etcd's in the ratio
 }
 
 func atMost(ratio float64) goal  { return goal{ratio: ratio} }
@@ -27,7 +29,7 @@ func atLeast(ratio float64) goal { return goal{ratio: ratio, more: true} }
 
 func (g goal) String() string {
 	switch {
-	case g.ratio == 0:
+	case g == goal{}:
 		return "–"
 	case g.more:
 		return fmt.Sprintf("≥ %.2f", g.ratio)
@@ -41,13 +43,16 @@ func (g goal) of(metric string) string {
 	if g.own {
 		return "kvd's ≤ " + figure(metric, g.ratio)
 	}
+	if g.versus != "" {
+		return g.String() + " of " + g.versus
+	}
 	return g.String()
 }
 
 // reached says whether a ratio meets the goal.
 func (g goal) reached(ratio float64) string {
 	switch {
-	case g.ratio == 0 || math.IsNaN(ratio):
+	case g == goal{} || math.IsNaN(ratio):
 		return "–"
 	case g.more == (ratio >= g.ratio) || ratio == g.ratio:
 		return "yes"
@@ -66,6 +71,7 @@ func lines() []line {
 		memoryLines("Memory after equal work: Kubernetes traffic, mean of three members", "memkubernetes", atMost(0.9)),
 		memoryLines("Memory after equal work: puts and gets through a proxy", "memproxy", atMost(1)),
 		populationLines(),
+		fleetLines(),
 		serialLines("Serial stages of one member, 512 callers", "serial"),
 		serialLines("Serial stages of the leader of three, 512 callers", "serial3"))
 }

@@ -126,6 +126,9 @@ func measure(ctx context.Context, o options, log io.Writer) (*results, error) {
 		err = c.isolatedRounds(ctx)
 	}
 	if err == nil {
+		err = c.fleetRounds(ctx)
+	}
+	if err == nil {
 		err = c.peerRounds(ctx)
 	}
 	if err == nil && o.wants(defragName) {
@@ -198,6 +201,9 @@ func (m *measurement) summary() string {
 	}
 	if m.Workload == apiServerName {
 		return m.Metrics.intervalSummary()
+	}
+	if _, ok := m.Metrics[fleetCPU]; ok {
+		return m.Metrics.fleetSummary()
 	}
 	if rate, ok := m.Metrics[sustainedRate]; ok {
 		return fmt.Sprintf("%s with p99 %s", figure("_per_s", rate), figure("_us", m.Metrics[latencyTail]))

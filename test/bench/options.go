@@ -35,6 +35,9 @@ type options struct {
 	learnerMB       int
 	defragMB        int
 	pastOf          int
+	fleetClients    int
+	fleetHistory    int
+	eventTimeout    time.Duration
 	sizes           []int   // numbers of keys, ascending
 	defragTo        float64 // millions of keys
 	largeOf         string  // names of the subjects for sizes and the population workloads
@@ -72,11 +75,14 @@ func parseOptions(args []string, output io.Writer) (options, error) {
 	f.IntVar(&o.learnerMB, "learner-mb", 1024, "`MiB` of values that a new learner catches up")
 	f.IntVar(&o.defragMB, "defrag-mb", 1024, "`MiB` of values that are defragmented")
 	f.IntVar(&o.pastOf, "past-of", 4, "one of so many of those values has been overwritten, and its past is compacted")
+	f.IntVar(&o.fleetClients, "fleet-clients", 1000, "clients in the fleet workloads")
+	f.IntVar(&o.fleetHistory, "fleet-history", 200_000, "changes to other keys in the fleet workloads")
+	f.DurationVar(&o.eventTimeout, "event-timeout", time.Minute, "how long to wait for the last event of watches that catch up")
 	o.sizes = []int{1_000_000, 10_000_000, 30_000_000}
 	f.Func("sizes", "`millions` of keys for the work sizes, ascending, with commas (default 1,10,30)", o.setSizes)
 	f.Float64Var(&o.defragTo, "defrag-up-to", 100, "`millions` of keys beyond which the work sizes leaves out the defragmentation, its longest step")
 	f.StringVar(&o.largeOf, "large-of", kvdName, "`names` of the servers that run sizes and the population workloads, separated by commas: etcd, base, kvd")
-	f.BoolVar(&o.quick, "quick", false, "two rounds of 1.5s, 200000 keys, 3s to settle, 3 kills, 128 MiB for the learner and the defragmentation, sizes of 0.1 and 1 million, where no option says otherwise")
+	f.BoolVar(&o.quick, "quick", false, "two rounds of 1.5s, 200000 keys, 3s to settle, 3 kills, 128 MiB for the learner and the defragmentation, sizes of 0.1 and 1 million, a fleet of 200, where no option says otherwise")
 	f.StringVar(&o.dir, "dir", "", "where to make the `directory` for the data, and later remove it (default /var/tmp)")
 	f.StringVar(&o.out, "out", "results.json", "`file` for the raw results")
 	f.StringVar(&o.markdown, "markdown", "", "`file` in which to replace the table, between the markers")
@@ -117,6 +123,9 @@ func (o *options) applyQuickDefaults(given map[string]bool) {
 	if !given["defrag-mb"] {
 		o.defragMB = 128
 	}
+	if !given["fleet-clients"] {
+		o.fleetClients = 200
+	}
 	if !given["sizes"] {
 		o.sizes = []int{100_000, 1_000_000}
 	}
@@ -150,6 +159,9 @@ func (o *options) check(rest []string) error {
 	}
 	if o.rounds < 1 || o.turns < 1 || o.duration < 100*time.Millisecond || o.fillKeys < 1000 || o.settle < 0 {
 		faults = append(faults, errors.New("at least: -rounds 1, -turns 1, -duration 100ms, -fill-keys 1000, -settle 0s"))
+	}
+	if o.fleetClients < 1 || o.fleetHistory < 1 || o.eventTimeout < time.Second {
+		faults = append(faults, errors.New("at least: -fleet-clients 1, -fleet-history 1, -event-timeout 1s"))
 	}
 	if o.p99Limit <= 0 {
 		faults = append(faults, errors.New("-p99-limit must be positive"))
@@ -199,6 +211,9 @@ func (o *options) wants(name string) bool {
 func (o *options) String() string {
 	s := fmt.Sprintf("%d rounds of %v, %d keys for the restart, %v to settle, %d kills, %d MiB for the learner, %d MiB defragmented",
 		o.rounds, o.duration, o.fillKeys, o.settle, o.kills, o.learnerMB, o.defragMB)
+	if slices.ContainsFunc(fleetWorkloads(), func(w fleetWorkload) bool { return o.wants(w.name) }) {
+		s += fmt.Sprintf(", a fleet of %d clients after %d changes", o.fleetClients, o.fleetHistory)
+	}
 	if o.turns > 1 {
 		s += fmt.Sprintf(", %d turns in a round", o.turns)
 	}
@@ -223,6 +238,9 @@ func workloadNames() []string {
 		names = append(names, w.name)
 	}
 	for _, w := range isolatedWorkloads() {
+		names = append(names, w.name)
+	}
+	for _, w := range fleetWorkloads() {
 		names = append(names, w.name)
 	}
 	for _, w := range proxyWorkloads() {

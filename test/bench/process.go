@@ -40,6 +40,8 @@ type process struct {
 	dir     string // holds the data and the server's log
 	addr    string // where clients connect
 	secure  string // and over TLS, to gRPC and HTTP on one port; empty for members of clusters without TLS
+
+	tlsFlags []string // name its certificates; without them, it generates self-signed ones
 }
 
 // newProcess returns a single member that is not launched yet. dir may hold data from an earlier start.
@@ -101,10 +103,11 @@ func (p *process) configure(profiling bool) {
 	}
 	const quota = 8 << 30 // the default would end the fill of a million keys
 	p.Args = []string{fmt.Sprintf("--quota-backend-bytes=%d", int64(quota))}
-	if p.secure != "" {
+	p.Args = append(p.Args, p.tlsFlags...)
+	if p.tlsFlags == nil && p.secure != "" {
 		p.Args = append(p.Args, "--auto-tls")
 	}
-	if strings.HasPrefix(p.PeerURL, "https://") {
+	if p.tlsFlags == nil && strings.HasPrefix(p.PeerURL, "https://") {
 		p.Args = append(p.Args, "--peer-auto-tls")
 	}
 	if profiling {

@@ -178,14 +178,14 @@ func scrapeAll(ctx context.Context, url string, names ...string) ([]float64, err
 	return values, nil
 }
 
-// proxyArgs is the command line of a proxy in front of a member.
-func proxyArgs(name, member string) func(p *process, profiling bool) []string {
+// proxyArgs is the command line of a proxy in front of the members with the given addresses.
+func proxyArgs(name string, members ...string) func(p *process, profiling bool) []string {
 	return func(p *process, profiling bool) []string {
-		args := []string{"grpc-proxy", "start", "--endpoints=" + member, "--listen-addr=" + p.addr, "--advertise-client-url="}
+		args := []string{"grpc-proxy", "start", "--endpoints=" + strings.Join(members, ","), "--listen-addr=" + p.addr, "--advertise-client-url="}
 		if name != etcdName {
 			args = []string{
 				"--proxy=on", "--data-dir=" + p.DataDir,
-				"--proxy-endpoints=http://" + member, "--listen-client-urls=http://" + p.addr,
+				"--proxy-endpoints=http://" + strings.Join(members, ",http://"), "--listen-client-urls=http://" + p.addr,
 			}
 		}
 		if profiling {

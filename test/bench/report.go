@@ -129,6 +129,9 @@ func (r *results) table() [][]string {
 		if l.goal.own {
 			compared = median(kvd)
 		}
+		if l.goal.versus != "" {
+			compared = median(kvd) / median(r.values(l.goal.versus, kvdName, l.metric))
+		}
 		row := []string{
 			work, l.figure,
 			figure(l.metric, median(etcd)), figure(l.metric, median(kvd)),
@@ -156,8 +159,10 @@ func byRound(over, under []float64) string {
 // figure writes a value with the unit that the metric's name ends in.
 func figure(metric string, v float64) string {
 	switch {
-	case math.IsNaN(v):
+	case math.IsNaN(v) || math.IsInf(v, 0):
 		return "–"
+	case strings.HasSuffix(metric, "_count"):
+		return fmt.Sprintf("%g", v)
 	case strings.HasSuffix(metric, "_per_s"):
 		return fmt.Sprintf("%.0f/s", v)
 	case strings.Contains(metric, "_us") && v >= 1000:
