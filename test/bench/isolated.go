@@ -15,7 +15,7 @@ type isolatedWorkload struct {
 }
 
 func isolatedWorkloads() []isolatedWorkload {
-	return []isolatedWorkload{
+	return append([]isolatedWorkload{
 		{clusterWorkload: clusterWorkload{apiServerName, underAPIServer}, members: clusterSize},
 		{clusterWorkload: clusterWorkload{kubernetesName, largeKubernetes().run}, members: clusterSize, tls: true},
 		{clusterWorkload: clusterWorkload{"memkubernetes", largeKubernetes().memory}, members: clusterSize, tls: true},
@@ -27,7 +27,7 @@ func isolatedWorkloads() []isolatedWorkload {
 		{clusterWorkload: idle("idle3"), members: clusterSize},
 		{clusterWorkload: serialTimes("serial"), members: 1, profiled: true},
 		{clusterWorkload: serialTimes("serial3"), members: clusterSize, profiled: true},
-	}
+	}, catchUpWorkloads()...)
 }
 
 // isolatedRounds runs each isolated workload on one subject after the other.

@@ -72,6 +72,7 @@ func lines() []line {
 		memoryLines("Memory after equal work: puts and gets through a proxy", "memproxy", atMost(1)),
 		populationLines(),
 		fleetLines(),
+		catchUpLines(),
 		serialLines("Serial stages of one member, 512 callers", "serial"),
 		serialLines("Serial stages of the leader of three, 512 callers", "serial3"))
 }

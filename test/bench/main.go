@@ -205,6 +205,9 @@ func (m *measurement) summary() string {
 	if _, ok := m.Metrics[fleetCPU]; ok {
 		return m.Metrics.fleetSummary()
 	}
+	if _, ok := m.Metrics[baseSize+catchUpCPU]; ok {
+		return m.Metrics.catchUpSummary()
+	}
 	if rate, ok := m.Metrics[sustainedRate]; ok {
 		return fmt.Sprintf("%s with p99 %s", figure("_per_s", rate), figure("_us", m.Metrics[latencyTail]))
 	}

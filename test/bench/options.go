@@ -37,6 +37,8 @@ type options struct {
 	pastOf          int
 	fleetClients    int
 	fleetHistory    int
+	catchUpWatches  int
+	catchUpHistory  int
 	eventTimeout    time.Duration
 	sizes           []int   // numbers of keys, ascending
 	defragTo        float64 // millions of keys
@@ -77,6 +79,8 @@ func parseOptions(args []string, output io.Writer) (options, error) {
 	f.IntVar(&o.pastOf, "past-of", 4, "one of so many of those values has been overwritten, and its past is compacted")
 	f.IntVar(&o.fleetClients, "fleet-clients", 1000, "clients in the fleet workloads")
 	f.IntVar(&o.fleetHistory, "fleet-history", 200_000, "changes to other keys in the fleet workloads")
+	f.IntVar(&o.catchUpWatches, "catch-up-watches", 200, "watches at the base size of the catch-up workloads")
+	f.IntVar(&o.catchUpHistory, "catch-up-history", 20_000, "changes that those watches skip at the base size")
 	f.DurationVar(&o.eventTimeout, "event-timeout", time.Minute, "how long to wait for the last event of watches that catch up")
 	o.sizes = []int{1_000_000, 10_000_000, 30_000_000}
 	f.Func("sizes", "`millions` of keys for the work sizes, ascending, with commas (default 1,10,30)", o.setSizes)
@@ -163,6 +167,9 @@ func (o *options) check(rest []string) error {
 	if o.fleetClients < 1 || o.fleetHistory < 1 || o.eventTimeout < time.Second {
 		faults = append(faults, errors.New("at least: -fleet-clients 1, -fleet-history 1, -event-timeout 1s"))
 	}
+	if o.catchUpWatches < 1 || o.catchUpHistory < 1 {
+		faults = append(faults, errors.New("at least: -catch-up-watches 1, -catch-up-history 1"))
+	}
 	if o.p99Limit <= 0 {
 		faults = append(faults, errors.New("-p99-limit must be positive"))
 	}
@@ -213,6 +220,9 @@ func (o *options) String() string {
 		o.rounds, o.duration, o.fillKeys, o.settle, o.kills, o.learnerMB, o.defragMB)
 	if slices.ContainsFunc(fleetWorkloads(), func(w fleetWorkload) bool { return o.wants(w.name) }) {
 		s += fmt.Sprintf(", a fleet of %d clients after %d changes", o.fleetClients, o.fleetHistory)
+	}
+	if slices.ContainsFunc(catchUpShapes(), func(shape catchUpShape) bool { return o.wants(shape.name) }) {
+		s += fmt.Sprintf(", catch-up of %d watches over %d changes", o.catchUpWatches, o.catchUpHistory)
 	}
 	if o.turns > 1 {
 		s += fmt.Sprintf(", %d turns in a round", o.turns)
