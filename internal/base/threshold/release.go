@@ -9,7 +9,7 @@ const (
 	PackAbove          = 256 << 10
 	RecentRevisions    = 512
 	IndexedSpanKeys    = 1024
-	AloneSkips         = 256
+	AloneSkips         = 128
 	ScanStepSkips      = 16 << 10
 	SaveIndexFrom      = 100_000
 	SavedRunBytes      = 4 << 20

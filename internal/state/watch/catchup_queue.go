@@ -25,8 +25,8 @@ type lagClass struct {
 	alone  fifo
 	sparse []*Watcher // watchers that wait for the class's next shared scan
 
-	scanning bool        // a worker is taking a turn of the scan, and owns the next field
-	scan     *sharedScan // nil if none is in progress
+	scanBusy bool        // a worker is taking a turn of the scan, or the class is resting after a scan
+	scan     *sharedScan // nil if none is in progress; owned by that worker
 }
 
 func (q *catchUpQueue) classOf(lag int64) *lagClass {
@@ -42,8 +42,8 @@ func (q *catchUpQueue) nextTurn() (class *lagClass, isScan bool) {
 		if !isScan && !class.alone.empty() {
 			return class, false
 		}
-		if isScan && !class.scanning && (class.scan != nil || len(class.sparse) > 0) {
-			class.scanning = true
+		if isScan && !class.scanBusy && (class.scan != nil || len(class.sparse) > 0) {
+			class.scanBusy = true
 			return class, true
 		}
 	}

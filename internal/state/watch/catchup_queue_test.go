@@ -81,7 +81,7 @@ func TestSharedScanEndsWithItsLastWatcher(t *testing.T) {
 	w.Cancel()
 	before := k.rowsRead.Load()
 	k.hub.takeTurn()
-	if class, _ := k.hub.unsynced.nextTurn(); class != nil || k.rowsRead.Load() != before {
+	if k.hub.unsynced.classOf(k.keys.Revision()-since).scan != nil || k.rowsRead.Load() != before {
 		t.Error("the scan continues")
 	}
 }

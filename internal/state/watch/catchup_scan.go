@@ -3,6 +3,7 @@ package watch
 import (
 	"cmp"
 	"slices"
+	"time"
 
 	"kvd/internal/base/threshold"
 	"kvd/internal/state/mvcc"
@@ -15,6 +16,12 @@ const (
 	// scanStepMessages limits what one step encodes for all groups together, as a multiple of the
 	// size of a message.
 	scanStepMessages = 4
+
+	// After a scan, its class rests for scanRestFactor times as long as the scan took, up to
+	// maxScanRest. Clients reconnect over several seconds, and each scan would otherwise serve only
+	// the few that arrived during the previous one.
+	scanRestFactor = 4
+	maxScanRest    = 100 * time.Millisecond
 )
 
 // sharedScan reads the history once for many watchers that have to skip most of it. Like the hub,
@@ -30,6 +37,7 @@ const (
 // canceled watcher stays in its group until the scan notices it.
 type sharedScan struct {
 	hub    *Hub
+	began  time.Time
 	index  groupIndex // the groups that still have watchers, which are sorted by Watcher.next
 	groups []*group
 	next   int64 // first revision that has not been scanned
@@ -47,18 +55,26 @@ func (h *Hub) scanTurn(class *lagClass) {
 		h.mu.Unlock()
 		class.scan = h.newSharedScan(watchers)
 	}
-	if !class.scan.advance() {
-		class.scan = nil
+	if class.scan.advance() {
+		h.allowScan(class)
+		return
 	}
+	rest := min(scanRestFactor*time.Since(class.scan.began), maxScanRest)
+	class.scan = nil
+	time.AfterFunc(rest, func() { h.allowScan(class) })
+}
+
+func (h *Hub) allowScan(class *lagClass) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	class.scanning = false
+	class.scanBusy = false
+	h.moreUnsynced.Signal()
 }
 
 func (h *Hub) newSharedScan(watchers []*Watcher) *sharedScan {
 	threshold.Crossed(threshold.SharedScan)
 	slices.SortFunc(watchers, func(a, b *Watcher) int { return cmp.Compare(a.next, b.next) })
-	s := &sharedScan{hub: h, index: newGroupIndex(), next: watchers[0].next, until: h.source().Revision()}
+	s := &sharedScan{hub: h, began: time.Now(), index: newGroupIndex(), next: watchers[0].next, until: h.source().Revision()}
 	for _, w := range watchers {
 		g := s.index.group(&w.spec)
 		if len(g.watchers) == 0 {
