@@ -44,7 +44,7 @@ const (
 // EventResult is the result of an EventQuery.
 type EventResult struct {
 	Groups []*RevisionEvents // single-key events
-	Bytes  int               // approximate memory that the events use
+	Cost   int               // the events' size in memory, plus an equivalent for the skipped changes
 	// Next is the position at which to continue. Next.Sub is 0 unless the last revision has more
 	// events. Next.Main is greater than the view's revision once all events have been read.
 	Next   Revision
@@ -65,12 +65,7 @@ func (v *View) Events(q EventQuery) (EventResult, error) {
 	}
 	c := eventCollector{view: v, query: q, recent: v.recent.through(v.revision), result: EventResult{Next: q.From}}
 	defer c.close()
-	var err error
-	if q.Match == nil && v.hasFewKeys(q.Span) {
-		err = c.lookUp()
-	} else {
-		err = c.scan()
-	}
+	err := c.collect()
 	if v.tooOldFor(q.From.Main) {
 		return EventResult{}, ErrViewTooOld
 	}
@@ -243,10 +238,25 @@ func (c *eventCollector) add(e *Event) {
 // skip counts examined changes, and abandons the current revision if there are too many.
 func (c *eventCollector) skip(n int) {
 	c.skips += n
+	c.result.Cost += n * eventOverhead / skipsPerEvent
 	if c.isSparse() && !c.query.FinishRevision {
 		c.result.Sparse = true
 		c.full = true
 	}
+}
+
+// resume continues a query that has stopped because of its Skips.
+func (c *eventCollector) resume() {
+	c.current = nil
+	c.currentBytes = 0
+	c.skips = 0
+	c.result.Sparse = false
+	c.full = c.hasEnough()
+}
+
+func (c *eventCollector) hasEnough() bool {
+	revisions := len(c.result.Groups)
+	return revisions > 0 && (revisions >= c.query.Revisions || c.kvBytes >= c.query.Bytes)
 }
 
 func (c *eventCollector) isSparse() bool { return c.query.Skips > 0 && c.skips > c.query.Skips }
@@ -259,13 +269,13 @@ func (c *eventCollector) endRevision(rev int64) {
 	r := &c.result
 	if len(c.current) > 0 {
 		r.Groups = append(r.Groups, &RevisionEvents{Revision: rev, Events: c.current})
-		r.Bytes += c.currentBytes
+		r.Cost += c.currentBytes
 		c.current = nil
 		c.currentBytes = 0
 	}
 	r.Next = Revision{Main: rev + 1}
 	r.Sparse = c.isSparse()
-	c.full = r.Sparse || len(r.Groups) >= c.query.Revisions || c.kvBytes >= c.query.Bytes
+	c.full = r.Sparse || c.hasEnough()
 }
 
 // open opens c.reader if necessary. The reader is newer than c.recent, so it has all earlier rows.

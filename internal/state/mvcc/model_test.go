@@ -344,7 +344,8 @@ func (p *modelTest) compareEvents(v *mvcc.View, span mvcc.Span, from int64) {
 	for next := (mvcc.Revision{Main: from}); next.Main <= v.Revision(); {
 		result, err := v.Events(mvcc.EventQuery{
 			Span: span, From: next,
-			Match:     []func(string) bool{nil, func(string) bool { return true }}[next.Main/4%2], // the index or a scan
+			Match: []func(string) bool{nil, func(string) bool { return true }}[next.Main/4%2], // the index or a scan
+			Skips: int(next.Main % 3), FinishRevision: true,
 			Revisions: 1 + p.rand.IntN(5), Bytes: 1 + p.rand.IntN(200), RevisionBytes: 100 * int(next.Main%4),
 		})
 		groups, after := result.Groups, result.Next

@@ -14,11 +14,11 @@ const (
 	// much as creating it. A watcher that has to skip more waits for a shared scan.
 	aloneSkips = threshold.AloneSkips
 
-	// A worker keeps its processor for turnWatchers watchers or turnBytes of events, which takes a
+	// A worker keeps its processor for turnWatchers watchers or up to turnCost, which takes a
 	// few milliseconds. If it queued for a processor again after each watcher, each would wait for
 	// one password hash while their clients log in.
 	turnWatchers = 256
-	turnBytes    = 256 << 10
+	turnCost     = 256 << 10
 )
 
 // catchUp runs a catch-up worker, which reads history for unsynced watchers until the hub stops.
@@ -40,12 +40,12 @@ func (h *Hub) takeTurn() bool {
 		h.scanTurn(class)
 		return true
 	}
-	for served, bytes := 0, 0; served < turnWatchers && bytes < turnBytes; served++ {
+	for served, cost := 0, 0; served < turnWatchers && cost < turnCost; served++ {
 		w := h.nextAlone(class)
 		if w == nil {
 			break
 		}
-		bytes += h.catchUpAlone(w)
+		cost += h.catchUpAlone(w)
 	}
 	return true
 }
@@ -75,33 +75,32 @@ func (h *Hub) nextAlone(class *lagClass) *Watcher {
 	}
 }
 
-// catchUpAlone queues the next message of history for a watcher. It returns the bytes that it read
-// and encoded.
-func (h *Hub) catchUpAlone(w *Watcher) (bytes int) {
+// catchUpAlone queues the next message of history for a watcher. It returns the cost; see history.
+func (h *Hub) catchUpAlone(w *Watcher) (cost int) {
 	view := h.source()
 	read := h.readHistory(view, w, aloneSkips)
 	isBehind := h.deliverHistory(w, &read)
-	bytes = read.bytes
+	cost = read.cost
 	if isBehind && read.next > view.Revision() { // The hub has overtaken the watcher during the read.
 		h.handover.RLock()
 		defer h.handover.RUnlock()
 		for isBehind && read.err == nil {
 			read = h.readHistory(h.source(), w, 0)
 			isBehind = h.deliverHistory(w, &read)
-			bytes += read.bytes
+			cost += read.cost
 		}
 	}
 	if isBehind {
 		h.requeue(w, read.sparse)
 	}
-	return bytes
+	return cost
 }
 
 // history is the result of reading history for a watcher.
 type history struct {
 	batch  batch // empty if there are no events
 	next   int64 // first revision that was not read
-	bytes  int   // size of what was read and encoded
+	cost   int   // mvcc.EventResult.Cost plus the encoded bytes
 	sparse bool  // see mvcc.EventResult
 	err    error
 }
@@ -121,8 +120,8 @@ func (h *Hub) deliverHistory(w *Watcher, read *history) (isBehind bool) {
 		h.cancelFailed(w, read.err)
 		return false
 	}
-	if cost := read.batch.cost(); cost > 0 {
-		w.nextBytes = int32(min(cost, guaranteedBytes+1))
+	if bytes := read.batch.cost(); bytes > 0 {
+		w.nextBytes = int32(min(bytes, guaranteedBytes+1))
 		if w.sink.blockIfFull(w) || h.budget.blockIfOverdrawn(w) {
 			return false
 		}
@@ -189,7 +188,7 @@ func (h *Hub) readHistory(view *mvcc.View, w *Watcher, skips int) history {
 	if err != nil {
 		return history{next: w.next, err: err}
 	}
-	read := history{next: result.Next.Main, bytes: result.Bytes, sparse: result.Sparse}
+	read := history{next: result.Next.Main, cost: result.Cost, sparse: result.Sparse}
 	revisions := wholeRevisions(result)
 	enc := encoder{view: view, logger: h.logger, remaining: q.RevisionBytes}
 	for _, r := range revisions {
@@ -209,7 +208,7 @@ func (h *Hub) readHistory(view *mvcc.View, w *Watcher, skips int) history {
 		read.batch = largeBatch(w, read.next)
 		read.next++
 	}
-	read.bytes += q.RevisionBytes - enc.remaining
+	read.cost += q.RevisionBytes - enc.remaining
 	return read
 }
 

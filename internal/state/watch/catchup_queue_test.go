@@ -1,6 +1,7 @@
 package watch
 
 import (
+	"strings"
 	"testing"
 
 	"kvd/internal/state/mvcc"
@@ -117,5 +118,44 @@ func TestLargeRevisionWithManyOtherKeysIsDelivered(t *testing.T) {
 	k.expect(s, Created, w)
 	if events := k.decode(k.expect(s, Events, w)); len(events) != largeRangeKeys-900 {
 		t.Errorf("got %d events", len(events))
+	}
+}
+
+func TestLargeRevisionOfOneWatcherDoesNotEndTheScanOfOthers(t *testing.T) {
+	const watchers, deleted = 20, 10_000
+	k := newKeyspace(t, Options{LargeBytes: 1000})
+	k.fill(deleted+largeRangeKeys, 1)
+	since := k.keys.Revision() + 1
+	k.churn(1000)
+	large := mvcc.Span{Key: []byte("a"), End: []byte("a10000")}
+	k.write(func(w *mvcc.WriteTxn) { w.Delete(large, nil) })
+	k.churn(6000)
+	k.distribute()
+	s := k.hub.NewSink()
+	k.watch(s, Spec{Span: large, From: since})
+	var w *Watcher
+	for range watchers {
+		w = k.watch(s, Spec{Span: mvcc.Span{Key: large.End, End: []byte("b")}, From: since})
+	}
+	k.expectSyncedWithin(10, w)
+	if rows := k.rowsRead.Load(); rows > 2*deleted {
+		t.Errorf("read %d rows", rows)
+	}
+}
+
+func TestSharedScanDeliversManyMessagesInOnePass(t *testing.T) {
+	const events, changesBetween = 200, 50
+	k := newKeyspace(t, Options{MessageBytes: 10_000})
+	k.fill(largeRangeKeys, 1)
+	since := k.keys.Revision() + 1
+	for range events {
+		k.put("a", strings.Repeat("v", 500))
+		k.churn(changesBetween)
+	}
+	k.distribute()
+	w := k.watch(k.hub.NewSink(), Spec{Span: prefix("a"), From: since, PrevKV: true})
+	k.expectSyncedWithin(15, w)
+	if rows := k.rowsRead.Load(); rows > events*changesBetween {
+		t.Errorf("read %d rows", rows)
 	}
 }

@@ -28,7 +28,7 @@ const (
 // it matches each event against groups of watchers, and encodes it once per group.
 //
 // The scan handles only the common case. A watcher leaves it if its sink is full, or if its events
-// do not fit into a message, and all watchers leave after an error. They continue alone, where
+// exceed what a step may encode, and all watchers leave after an error. They continue alone, where
 // large revisions and compactions are handled. No watcher joins a scan that has begun.
 //
 // Invariant: each watcher of the scan has received its events before max(Watcher.next, next).
@@ -44,6 +44,8 @@ type sharedScan struct {
 	// until is the newest revision at the start. The scan ends after it, so that continuing writes
 	// cannot postpone the next scan forever.
 	until int64
+	// hasDropped is set once a watcher has left early. It needs the next scan, so there is no rest.
+	hasDropped bool
 }
 
 // scanTurn performs one step of a class's shared scan, which it first starts if necessary.
@@ -55,13 +57,16 @@ func (h *Hub) scanTurn(class *lagClass) {
 		h.mu.Unlock()
 		class.scan = h.newSharedScan(watchers)
 	}
-	if class.scan.advance() {
+	scan := class.scan
+	continues := scan.advance()
+	if !continues {
+		class.scan = nil
+	}
+	if continues || scan.hasDropped {
 		h.allowScan(class)
 		return
 	}
-	rest := min(scanRestFactor*time.Since(class.scan.began), maxScanRest)
-	class.scan = nil
-	time.AfterFunc(rest, func() { h.allowScan(class) })
+	time.AfterFunc(min(scanRestFactor*time.Since(scan.began), maxScanRest), func() { h.allowScan(class) })
 }
 
 func (h *Hub) allowScan(class *lagClass) {
@@ -133,8 +138,7 @@ func (s *sharedScan) setWatchers(g *group, watchers []*Watcher) {
 	}
 }
 
-// step reads and delivers the next part of the history. It returns false if the watchers must read
-// the next revision alone, because it is too large or cannot be read.
+// step reads and delivers the next part of the history. It returns false if that cannot be read.
 func (s *sharedScan) step(view *mvcc.View) bool {
 	h := s.hub
 	q := h.historyQuery(mvcc.AllKeys(), s.next)
@@ -142,8 +146,12 @@ func (s *sharedScan) step(view *mvcc.View) bool {
 	q.Skips = scanStepSkips
 	q.FinishRevision = true
 	result, err := view.Events(q)
-	if err != nil || result.Next.Main == s.next {
+	if err != nil {
 		return false
+	}
+	if result.Next.Main == s.next {
+		s.dropReadersOf(result.Groups[0])
+		return true
 	}
 	s.next = result.Next.Main
 	enc := encoder{view: view, logger: h.logger, remaining: min(q.RevisionBytes, scanStepMessages*q.Bytes)}
@@ -152,6 +160,26 @@ func (s *sharedScan) step(view *mvcc.View) bool {
 		g.matched = g.matched[:0]
 	}
 	return true
+}
+
+// dropReadersOf drops the groups because of which a revision is too large to read at once.
+func (s *sharedScan) dropReadersOf(partial *mvcc.RevisionEvents) {
+	for _, e := range partial.Events {
+		var readers []*group
+		s.index.visit(e.Key(), func(g *group) { readers = append(readers, g) })
+		for _, g := range readers {
+			s.drop(g, partial.Revision)
+		}
+	}
+}
+
+// drop leaves revision rev to a group's watchers, which have received their earlier events.
+func (s *sharedScan) drop(g *group, rev int64) {
+	for _, w := range g.watchers {
+		s.release(w, rev, true)
+	}
+	s.setWatchers(g, nil)
+	s.hasDropped = true
 }
 
 // match adds events to enc, and returns the groups that want any of them. If overlapping groups want
@@ -180,29 +208,43 @@ func (s *sharedScan) match(enc *encoder, revisions []*mvcc.RevisionEvents) (matc
 	return matched
 }
 
-// deliver queues a group's matched events for its watchers, and removes the watchers that cannot
-// take them.
+// deliver queues a group's matched events for its watchers, one message at a time.
 func (s *sharedScan) deliver(g *group, enc *encoder, maxBytes int) {
-	fits := enc.fitting(g.matched, g.prevKV, maxBytes) == len(g.matched)
+	for rest := g.matched; len(rest) > 0 && len(g.watchers) > 0; {
+		n := enc.fitting(rest, g.prevKV, maxBytes)
+		next := s.next
+		if n < len(rest) {
+			next = enc.events[rest[n]].Revision().Main
+		}
+		if n == 0 {
+			s.drop(g, next)
+			return
+		}
+		s.deliverMessage(g, enc, rest[:n], next)
+		rest = rest[n:]
+	}
+}
+
+// deliverMessage queues a group's remaining events before revision next, and removes the watchers
+// that the scan no longer owns afterward.
+func (s *sharedScan) deliverMessage(g *group, enc *encoder, matched []int32, next int64) {
 	var b batch
 	staying := g.watchers[:0]
 	for _, w := range g.watchers {
-		wanted := enc.eventsFrom(g.matched, w.next)
+		wanted := enc.eventsFrom(matched, w.next)
 		if len(wanted) == 0 {
-			w.next = max(w.next, s.next)
+			w.next = max(w.next, next)
 			staying = append(staying, w)
-			continue
-		}
-		w.next = enc.events[wanted[0]].Revision().Main
-		if !fits {
-			s.release(w, w.next, true)
 			continue
 		}
 		if len(wanted) != len(b.matched) {
 			b = enc.batch(wanted, g.prevKV)
 		}
-		if s.hub.deliverHistory(w, &history{batch: b, next: s.next}) {
+		w.next = b.first
+		if s.hub.deliverHistory(w, &history{batch: b, next: next}) {
 			staying = append(staying, w)
+		} else if next <= s.until {
+			s.hasDropped = true
 		}
 	}
 	s.setWatchers(g, staying)
