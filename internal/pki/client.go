@@ -5,12 +5,8 @@ import (
 	"crypto"
 	"crypto/x509"
 	"crypto/x509/pkix"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"io/fs"
-	"maps"
-	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -104,106 +100,6 @@ func (a *CA) issueClient(k *keys, key crypto.PublicKey, c issuedCertificate) (*C
 	}, nil
 }
 
-// issuedDirectory holds one record for each client certificate, named after its serial number.
-const issuedDirectory = Directory + "/issued"
-
-// issuedRecord is the record of a client certificate. The certificate itself is not stored.
-type issuedRecord struct {
-	User     string    `json:"user"` // empty if the certificate is known only from a member's revocation list
-	Issued   time.Time `json:"made"`
-	NotAfter time.Time `json:"ends"`
-	Issuer   string    `json:"signer"` // serial number of the issuing CA
-	Revoked  bool      `json:"revoked,omitempty"`
-}
-
-// id returns the identifier of the CA in issued-certificate records.
-func (c *caCert) id() string { return c.cert.SerialNumber.Text(16) }
-
-func (r issuedRecord) period() clientcert.Period {
-	return clientcert.Period{Issued: r.Issued, NotAfter: r.NotAfter}
-}
-
-// mergeIssued adds records to the local ones. A record only ever gains information (its user, or its
-// revocation), so signers converge regardless of the order of merges.
-//
-// It also revokes every certificate of a revoked key, which covers a renewal that has raced with the revocation, and
-// removes the expired records.
-func (a *CA) mergeIssued(incoming map[string]issuedRecord) error {
-	if len(incoming) == 0 {
-		return nil
-	}
-	a.issuedMu.Lock()
-	defer a.issuedMu.Unlock()
-	known, err := a.readIssued()
-	if err != nil {
-		return err
-	}
-	now := a.now()
-	merged := map[string]issuedRecord{}
-	maps.Copy(merged, known)
-	for serial, record := range incoming {
-		if n := clientcert.Serial(serial).Number(); n == nil || n.Text(16) != serial {
-			return fmt.Errorf("invalid serial number %q", serial)
-		}
-		was, isKnown := known[serial]
-		isRevoked := was.Revoked || record.Revoked
-		if addsUser := record.User != "" && was.User == ""; isKnown && !addsUser {
-			record = was
-		}
-		record.Revoked = isRevoked
-		merged[serial] = record
-	}
-	maps.DeleteFunc(merged, func(_ string, record issuedRecord) bool { return !now.Before(record.NotAfter) })
-	revoked := revokedIn(merged)
-	for serial, record := range merged {
-		record.Revoked = record.Revoked || revoked.hasKey(clientcert.Serial(serial).Key())
-		if record == known[serial] {
-			continue
-		}
-		text, err := json.Marshal(record)
-		if err != nil {
-			return err
-		}
-		if err := a.files.Write(filepath.Join(issuedDirectory, serial), text); err != nil {
-			return err
-		}
-		a.Wake()
-	}
-	return a.removeExpired(known, merged)
-}
-
-// removeExpired removes the records that had expired when the newest valid certificate was issued. The local clock
-// alone does not decide that, because one that is briefly ahead would erase every record.
-func (a *CA) removeExpired(all, valid map[string]issuedRecord) (err error) {
-	var lastIssued time.Time
-	for _, record := range valid {
-		if record.Issued.After(lastIssued) {
-			lastIssued = record.Issued
-		}
-	}
-	for serial, record := range all {
-		if _, isValid := valid[serial]; !isValid && record.NotAfter.Before(lastIssued) {
-			err = errors.Join(err, a.files.Remove(filepath.Join(issuedDirectory, serial)))
-		}
-	}
-	return err
-}
-
-// unexpired returns the records that have not expired. The times are in UTC, so that the records
-// hash to the same value on every host.
-func (a *CA) unexpired() (map[string]issuedRecord, error) {
-	records, err := a.readIssued()
-	all := map[string]issuedRecord{}
-	for serial, record := range records {
-		if a.now().Before(record.NotAfter) {
-			record.Issued = record.Issued.UTC()
-			record.NotAfter = record.NotAfter.UTC()
-			all[serial] = record
-		}
-	}
-	return all, err
-}
-
 // issuedCertificate is a record with its serial number.
 type issuedCertificate struct {
 	serial clientcert.Serial
@@ -284,36 +180,4 @@ func (a *CA) Expiries() ([]Expiry, error) {
 	}
 	slices.SortStableFunc(all, func(a, b Expiry) int { return cmp.Or(a.NotAfter.Compare(b.NotAfter), cmp.Compare(a.User, b.User)) })
 	return all, err
-}
-
-// readIssued returns all records, keyed by serial number.
-func (a *CA) readIssued() (map[string]issuedRecord, error) {
-	entries, err := fs.ReadDir(a.files.Root.FS(), issuedDirectory)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil, nil
-	}
-	if err != nil {
-		return nil, err
-	}
-	all := map[string]issuedRecord{}
-	for _, e := range entries {
-		if filepath.Ext(e.Name()) != "" {
-			continue // a temporary file
-		}
-		text, err := a.files.Read(filepath.Join(issuedDirectory, e.Name()))
-		if errors.Is(err, fs.ErrNotExist) {
-			continue // The file was removed concurrently.
-		}
-		if err != nil {
-			return nil, err
-		}
-		var record issuedRecord
-		if err := json.Unmarshal(text, &record); err != nil {
-			return nil, fmt.Errorf("cannot read the user and revocation status of the certificate with serial number "+
-				"%s; restore %s from a copy, or remove it: %w",
-				e.Name(), filepath.Join(issuedDirectory, e.Name()), err)
-		}
-		all[e.Name()] = record
-	}
-	return all, nil
 }

@@ -151,7 +151,8 @@ func entry(of, purpose string, text []byte) Entry {
 // clientEntries lists the client certificates that have not expired: first the current ones, then the replaced ones,
 // and last those that members reject.
 func (a *CA) clientEntries() ([]Entry, error) {
-	records, err := a.readIssued()
+	records, err := a.issuedRecords()
+	records = maps.Clone(records)
 	maps.DeleteFunc(records, func(_ string, record issuedRecord) bool { return a.now().After(record.NotAfter) })
 	cas := a.current().clients
 	active := cas.active().id()

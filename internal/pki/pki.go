@@ -24,6 +24,7 @@ import (
 	"net"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"kvd/internal/state/member"
@@ -106,8 +107,10 @@ type CA struct {
 
 	// delivering is held while Renewal sends certificates to a member, and while the keys change.
 	delivering sync.Mutex
-	issuedMu   sync.Mutex    // serializes writes of issued-certificate records
 	deleted    chan struct{} // closed when the keys have been deleted
+
+	issuedMu sync.Mutex                              // serializes writes of issued-certificate records
+	issued   atomic.Pointer[map[string]issuedRecord] // the records that need not be read again; immutable
 
 	mu        sync.Mutex    // guards the fields below
 	keys      *keys         // immutable; replaced by update

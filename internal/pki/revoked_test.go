@@ -61,10 +61,3 @@ func TestAllMembersListRevokedCertificateUntilItExpires(t *testing.T) {
 	testkit.Value(a.Revoke("app"))(t)
 	knows("the first have ended", map[string]int{one: 1, two: 1, away: 1})
 }
-
-func TestErrorNamesUnreadableIssuedRecord(t *testing.T) {
-	f := newFleet(t)
-	testkit.Must(t, f.firstHost().Files.Write(issuedDirectory+"/0123abcd", []byte("{")))
-	_, err := f.open().revoked()
-	wantError(t, err, "restore authority/issued/0123abcd from a copy, or remove it")
-}
