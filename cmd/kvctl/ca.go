@@ -188,6 +188,10 @@ unless a rotation that waited for clients has ended automatically within the las
 }
 
 func showRotation(s *session) error {
+	if err := s.checkCluster(true); err != nil {
+		return err
+	}
+	s.mayNameOtherCluster = false // askLocal cannot tell this request from one that rotates.
 	r, err := s.caClient().Rotation()
 	if err != nil {
 		return err

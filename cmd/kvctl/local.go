@@ -30,17 +30,36 @@ func wantsLocalMember(flags *pflag.FlagSet) bool {
 var errNoLocalEndpoint = errors.New("this host does not hold the CA keys; run the command on the host where \"kvd cluster create\" ran " +
 	"(a manually configured cluster has no built-in CA)")
 
-// askLocal is like apiclient.AskLocal, but sends nothing if the command line may name another cluster than the local
-// member's.
-func (s *session) askLocal(method, path string, request any) (status int, body []byte, err error) {
-	if s.mayNameOtherCluster {
-		if err := s.CheckLocalCluster(); errors.Is(err, apiclient.ErrNotLocalCluster) {
-			return 0, nil, cli.Failf(cli.ExitBadArgs, "%w; run it on a member's host without network endpoints, "+
-				"or specify the socket of an instance (--endpoints=unix:///run/kvd-NAME/kvd.sock)", err)
-		} else if err != nil {
-			return 0, nil, err
-		}
+// checkCluster fails if the command line names another cluster than the local member's. If the endpoints cannot be
+// identified, it only warns, provided that the command would do no harm in the wrong cluster.
+func (s *session) checkCluster(isHarmless bool) error {
+	if !s.mayNameOtherCluster {
+		return nil
+	}
+	switch err := s.CheckLocalCluster(); {
+	case isHarmless && errors.Is(err, apiclient.ErrUnconfirmed):
+		s.warnf("Warning: %v\n", err)
+	case errors.Is(err, apiclient.ErrNotLocalCluster):
+		return cli.Failf(cli.ExitBadArgs, "%w; run it on a member's host without network endpoints, "+
+			"or specify the socket of an instance (--endpoints=unix:///run/kvd-NAME/kvd.sock)", err)
+	case err != nil:
+		return err
+	default:
 		s.mayNameOtherCluster = false
+	}
+	return nil
+}
+
+// isHarmless reports whether a request only lists something, or creates a link or join token that expires if it is not used.
+func isHarmless(method, path string) bool {
+	harmless := []string{"GET /certificates", "GET /policy", "GET /invitations", "POST /invitations", "POST /ui"}
+	return slices.Contains(harmless, method+" "+path)
+}
+
+// askLocal is like apiclient.AskLocal, but calls checkCluster first.
+func (s *session) askLocal(method, path string, request any) (status int, body []byte, err error) {
+	if err := s.checkCluster(isHarmless(method, path)); err != nil {
+		return 0, nil, err
 	}
 	ctx, cancel := s.Context()
 	defer cancel()

@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"net/http"
 	"net/http/httptest"
@@ -19,7 +20,9 @@ import (
 	"github.com/spf13/cobra"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"golang.org/x/sys/unix"
+	"google.golang.org/grpc/grpclog"
 
+	"kvd/cmd/internal/cli"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/testkit"
 	"kvd/internal/testkit/fakeetcd"
@@ -124,20 +127,13 @@ func TestLocalSocketProvidesTheCertificateForOtherMembers(t *testing.T) {
 	dir := t.TempDir()
 	files := apiclient.HostFiles{Key: cert.KeyFile, Certificate: cert.CertFile, Authorities: ca.CertFile, PeerCertificate: cert.CertFile, PeerAuthorities: ca.CertFile}
 
-	socket := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	serveLocalSocket(t, dir, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/kvd/cluster/files" {
 			_ = json.NewEncoder(w).Encode(files) // A failed write makes the test fail.
 			return
 		}
 		pages(w, r)
 	}))
-	socket.Listener.Close()
-	socket.Listener = testkit.Value(net.Listen("unix", filepath.Join(dir, apiclient.SocketName)))(t)
-	socket.Config.Protocols = new(http.Protocols)
-	socket.Config.Protocols.SetHTTP1(true)
-	socket.Config.Protocols.SetUnencryptedHTTP2(true)
-	socket.Start()
-	defer socket.Close()
 
 	here := "unix://" + filepath.Join(dir, apiclient.SocketName)
 	for command, want := range map[string]string{
@@ -167,5 +163,43 @@ func TestLocalSocketProvidesTheCertificateForOtherMembers(t *testing.T) {
 	}
 	if n := rejected.Load(); n > 0 {
 		t.Errorf("the member refused and logged %d connections without a certificate", n)
+	}
+}
+
+func serveLocalSocket(t *testing.T, dir string, handler http.Handler) {
+	socket := httptest.NewUnstartedServer(handler)
+	socket.Listener.Close()
+	socket.Listener = testkit.Value(net.Listen("unix", filepath.Join(dir, apiclient.SocketName)))(t)
+	socket.Config.Protocols = new(http.Protocols)
+	socket.Config.Protocols.SetHTTP1(true)
+	socket.Config.Protocols.SetUnencryptedHTTP2(true)
+	socket.Start()
+	t.Cleanup(socket.Close)
+}
+
+func TestOnlyHarmlessLocalCommandsWorkWhileTheEndpointsAreDown(t *testing.T) {
+	dir := t.TempDir()
+	member := &fake{name: "A", ends: []string{"http://" + testkit.FreeAddress(t)}}
+	serveLocalSocket(t, dir, fakeetcd.New(member).WithPages(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		fmt.Fprint(w, "null")
+	})))
+	environ := withLongTimeouts([]string{"ETCDCTL_ENDPOINTS=" + testkit.FreeAddress(t)}, nil)
+	for code, commands := range map[int][]string{
+		0: {"ui", "cluster invite", "cluster invitations", "cluster certificates", "cluster authority", "cluster rotate --status"},
+		cli.ExitBadArgs: {
+			"cluster revoke app", "cluster uninvite 1", "cluster rotate", "cluster rotate --now", "cluster authority --signers=one",
+			"client-certificate app --dir " + t.TempDir(), "cluster certificates --export " + t.TempDir(),
+		},
+	} {
+		for _, command := range commands {
+			var errs strings.Builder
+			p := &program{
+				in: strings.NewReader(""), out: io.Discard, errs: &errs, environ: environ,
+				grpcLog: func(grpclog.LoggerV2) {}, member: apiclient.LocalMember{Dir: dir},
+			}
+			if got := p.execute(strings.Fields(command)); got != code || strings.Count(errs.String(), "cannot confirm") != 1 {
+				t.Errorf("%s: exit code %d, want %d and one message:\n%s", command, got, code, &errs)
+			}
+		}
 	}
 }

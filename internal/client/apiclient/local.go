@@ -139,6 +139,9 @@ func (t Transport) Socket() string {
 // ErrNotLocalCluster means that the endpoints are not known to belong to the cluster of the local member.
 var ErrNotLocalCluster = errors.New("this command acts only on the cluster of this host's member")
 
+// ErrUnconfirmed accompanies ErrNotLocalCluster if no endpoint could be identified at all.
+var ErrUnconfirmed = errors.New("cannot confirm that it is the cluster")
+
 // CheckLocalCluster returns ErrNotLocalCluster unless an endpoint belongs to the local member's cluster, and none is
 // found to belong to another. It returns any other error if the local member does not respond.
 //
@@ -180,7 +183,7 @@ func (c *Connector) CheckLocalCluster() error {
 		}
 	}
 	if len(failures) > 0 && len(failures) == len(c.Spec.Endpoints) {
-		return fmt.Errorf("%w, and cannot confirm that it is the cluster at %s", ErrNotLocalCluster, strings.Join(failures, ", "))
+		return fmt.Errorf("%w, and %w at %s", ErrNotLocalCluster, ErrUnconfirmed, strings.Join(failures, ", "))
 	}
 	return nil
 }
