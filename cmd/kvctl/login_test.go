@@ -2,15 +2,20 @@ package main
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/testkit"
 	"kvd/internal/testkit/fakeetcd"
 )
 
@@ -107,6 +112,29 @@ func TestPasswdWarnsOnlyIfTheUserCannotHaveAPassword(t *testing.T) {
 		r := runWith(nil, "secret\n", []string{"user", "passwd", "ann", "--interactive=false", "--endpoints", address})
 		if r.code != 0 || r.out != "Password updated\n" || (r.errs != "") != warns || warns && !strings.Contains(r.errs, "created with --no-password") {
 			t.Errorf("login error %v: %+v", login, r)
+		}
+	}
+}
+
+func TestExpiredServerCertificateIsNamedWithoutATerminal(t *testing.T) {
+	t.Parallel()
+	ca := testkit.NewCA(t)
+	expired := ca.Issue("member", testkit.Valid(-time.Hour, -time.Minute))
+	address := fakeetcd.Start(t, &loginMember{}, grpc.Creds(credentials.NewServerTLSFromCert(&expired.TLS))).Addr
+	for _, command := range []string{"doctor --user=root:pw", "status --user=root:pw", "doctor", "status", "get a", "ls --user=root:pw"} {
+		for _, endpoint := range []string{address, "https://" + address} {
+			t.Run(command, func(t *testing.T) {
+				t.Parallel()
+				args := append(strings.Fields(command), "--endpoints="+endpoint, "--cacert="+ca.CertFile,
+					"--dial-timeout=300ms", "--command-timeout=300ms")
+				testkit.Retry(t, "the handshake fails before the timeout", func(context.Context) error {
+					r := runWith(nil, "", args)
+					if r.code == 0 || !strings.Contains(r.out+r.errs, "certificate has expired") || strings.Contains(r.errs, "needs a quorum") {
+						return fmt.Errorf("%s: %+v", endpoint, r)
+					}
+					return nil
+				})
+			})
 		}
 	}
 }

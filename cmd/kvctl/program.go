@@ -35,6 +35,7 @@ type program struct {
 	progress func(step string, done, total int64) // draws on the terminal; nil if there is none
 
 	// prepare sets these fields.
+	lastWarning           *apiclient.LastWarning
 	hasExpiredCertificate bool
 	mayNameOtherCluster   bool // the endpoints are not yet known to belong to the local member's cluster
 
@@ -84,6 +85,9 @@ func (p *program) report(err error) int {
 	e := cli.AsError(err)
 	if errors.Is(err, context.Canceled) { // only a signal cancels a command
 		e = &cli.Error{Code: cli.ExitInterrupted, Err: errors.New("interrupted")}
+	}
+	if expiry := p.lastWarning.CertificateExpiry(); expiry != "" && !p.terminal && !strings.Contains(e.Error(), "x509: ") {
+		p.warnf("Warning: a server's %s\n", expiry) // On a terminal, the hint names it.
 	}
 	if e.Err != nil {
 		p.warnf("Error: %v\n", e.Err)

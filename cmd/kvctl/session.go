@@ -82,6 +82,7 @@ func (p *program) prepare(cmd *cobra.Command, views ...view) (*session, error) {
 	}
 	s := newSession(p)
 	s.Logger, s.LastWarning = p.newLogger()
+	p.lastWarning = s.LastWarning
 	p.warnUnknownVariables(s.Logger, unknown)
 	p.logGRPC(inherited)
 

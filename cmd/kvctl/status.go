@@ -125,11 +125,14 @@ func (s *session) survey(ctx context.Context, client *doctor.Client) (*doctor.Cl
 	return v, nil
 }
 
-// explainLogin adds the likely cause to the error if a login timed out or found no leader although
-// an endpoint is reachable.
+// explainLogin adds the likely cause to the error if a login timed out or found no leader.
 func (s *session) explainLogin(ctx context.Context, failed *cli.Error) error {
 	if !s.LogsIn() || !doctor.IsTimeout(failed) && !errors.Is(failed, rpctypes.ErrNoLeader) {
 		return failed
+	}
+	if cause := s.LastWarning.CertificateError(); cause != "" {
+		err := fmt.Errorf("%w: cannot verify a server's certificate: x509: %s", failed.Err, cause)
+		return &cli.Error{Code: failed.Code, Hint: failed.Hint, Err: err}
 	}
 	if !s.AnyReachable(ctx) {
 		return failed

@@ -186,3 +186,18 @@ func (l *LastWarning) String() string {
 	defer l.mu.Unlock()
 	return l.text
 }
+
+// CertificateError returns why a server's certificate was rejected, if the most recent warning is about that.
+func (l *LastWarning) CertificateError() string {
+	_, cause, _ := strings.Cut(l.String(), "x509: ")
+	return strings.TrimSuffix(cause, `"`)
+}
+
+// CertificateExpiry is like CertificateError, but only for a certificate that has expired or is not yet valid.
+// l may be nil.
+func (l *LastWarning) CertificateExpiry() string {
+	if l == nil || !strings.HasPrefix(l.CertificateError(), "certificate has expired") {
+		return ""
+	}
+	return l.CertificateError()
+}
