@@ -3,6 +3,8 @@ package main
 import (
 	"context"
 	"fmt"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -15,6 +17,8 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/status"
 
+	"kvd/cmd/internal/cli"
+	"kvd/internal/api/credential"
 	"kvd/internal/testkit"
 	"kvd/internal/testkit/fakeetcd"
 )
@@ -136,5 +140,43 @@ func TestExpiredServerCertificateIsNamedWithoutATerminal(t *testing.T) {
 				})
 			})
 		}
+	}
+}
+
+// passwordMember is a member that accepts one password.
+type passwordMember struct {
+	fake
+	password string
+}
+
+func (m *passwordMember) Authenticate(_ context.Context, r *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
+	if r.Password != m.password {
+		return nil, rpctypes.ErrGRPCAuthFailed
+	}
+	return &pb.AuthenticateResponse{Token: "t"}, nil
+}
+
+func TestPasswordFileThatAMemberAcceptsLogsIn(t *testing.T) {
+	logIn := func(password, input string) result {
+		address := fakeetcd.Start(t, &passwordMember{password: password}).Addr
+		return runWith(nil, input, []string{"put", "a", "b", "--user=root", "--endpoints=" + address})
+	}
+	path := filepath.Join(t.TempDir(), "password")
+	for _, text := range []string{
+		"pw", "pw\r\n\r\n", "pw \n", "\tpw\n", "pw\u00a0\n", "\ufeffpw\r\n",
+		"\xff\xfep\x00w\x00", "\xff\xfep\x00\n\x4e\r\x00\n\x00", "\xfe\xff\x00p\x4e\n\x00w\x00\n",
+	} {
+		testkit.Must(t, os.WriteFile(path, []byte(text), 0o600))
+		if r := logIn(testkit.Value(credential.ReadPassword(path))(t), text); r.code != 0 || r.errs != "" {
+			t.Errorf("%q: %+v", text, r)
+		}
+	}
+	for input, password := range map[string]string{" pw \n": "pw", "\ufeffpw\n": "\ufeffpw"} {
+		if r := logIn(password, input); r.code != 0 {
+			t.Errorf("%q is no longer read as etcdctl reads it: %+v", input, r)
+		}
+	}
+	if r := logIn("other", "pw \n"); r.code != cli.ExitBadConnection {
+		t.Errorf("with a wrong password: %+v", r)
 	}
 }

@@ -36,6 +36,7 @@ type program struct {
 
 	// prepare sets these fields.
 	lastWarning           *apiclient.LastWarning
+	passwordLine          string // empty unless the password was read from in
 	hasExpiredCertificate bool
 	mayNameOtherCluster   bool // the endpoints are not yet known to belong to the local member's cluster
 

@@ -101,11 +101,10 @@ func ReadPassword(path string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	text, err := textfile.Decode(data)
+	password, err := textfile.DecodeValue(data)
 	if err != nil {
 		return "", fmt.Errorf("%s: %w", path, err)
 	}
-	password := strings.TrimRight(string(text), "\r\n")
 	switch {
 	case strings.TrimSpace(password) == "":
 		return "", fmt.Errorf("%s is empty; write the password to it", path)

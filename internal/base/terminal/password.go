@@ -1,6 +1,7 @@
 package terminal
 
 import (
+	"bytes"
 	"fmt"
 	"io"
 	"os"
@@ -11,8 +12,14 @@ import (
 )
 
 // PromptPassword reads one line, with echo disabled if in is a terminal. Like etcdctl, it prints
-// the prompt to out.
+// the prompt to out, and removes the surrounding white space.
 func PromptPassword(prompt string, in io.Reader, out io.Writer) (string, error) {
+	line, err := PromptSecretLine(prompt, in, out)
+	return strings.TrimSpace(line), err
+}
+
+// PromptSecretLine is like PromptPassword, but returns the line as it was read, with its line break.
+func PromptSecretLine(prompt string, in io.Reader, out io.Writer) (string, error) {
 	fmt.Fprint(out, prompt)
 	defer fmt.Fprintln(out)
 	if f, ok := in.(*os.File); ok && IsTerminal(f) {
@@ -26,7 +33,7 @@ func PromptPassword(prompt string, in io.Reader, out io.Writer) (string, error) 
 	if err != nil {
 		return "", fmt.Errorf("read the password: %w", err)
 	}
-	return strings.TrimSpace(line), nil
+	return line, nil
 }
 
 // disableEcho disables terminal echo until show is called. Echo is also restored if a signal
@@ -74,15 +81,23 @@ func readLine(in io.Reader) (string, error) {
 	var line []byte
 	for b := make([]byte, 1); ; {
 		n, err := in.Read(b)
-		if n == 1 && b[0] == '\n' {
-			return string(line), nil
-		}
 		line = append(line, b[:n]...)
 		switch {
-		case err == io.EOF:
+		case err == io.EOF || isWholeLine(line):
 			return string(line), nil
 		case err != nil:
 			return "", err
 		}
 	}
+}
+
+// isWholeLine reports whether text ends with a line break, which takes two bytes after a UTF-16 byte order mark.
+func isWholeLine(text []byte) bool {
+	switch string(text[:min(len(text), 2)]) {
+	case "\xff\xfe":
+		return len(text)%2 == 0 && bytes.HasSuffix(text, []byte("\n\x00"))
+	case "\xfe\xff":
+		return len(text)%2 == 0 && bytes.HasSuffix(text, []byte("\x00\n"))
+	}
+	return bytes.HasSuffix(text, []byte("\n"))
 }

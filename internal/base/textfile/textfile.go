@@ -80,3 +80,10 @@ func OneLine(text string) string {
 		return r
 	}, text)
 }
+
+// DecodeValue is like Decode for a file that holds one value, such as a password. It removes the final
+// line breaks, but no other white space.
+func DecodeValue(data []byte) (string, error) {
+	text, err := Decode(data)
+	return strings.TrimRight(string(text), "\r\n"), err
+}

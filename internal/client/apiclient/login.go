@@ -8,11 +8,14 @@ import (
 	"strings"
 	"sync"
 	"time"
+	"unicode/utf8"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
 
 	"kvd/internal/base/clock"
+	"kvd/internal/base/textfile"
 )
 
 // loginStagger is the delay between login attempts at successive endpoints. In a healthy cluster
@@ -70,6 +73,24 @@ func IsNoPasswordUser(err error) bool {
 // LogsIn reports whether the clients log in with a password.
 func (c *Connector) LogsIn() bool {
 	return c.Spec.Auth != nil && c.Spec.Auth.Username != "" && c.Spec.Auth.Password != ""
+}
+
+// ChoosePassword resolves a line of input that can mean two passwords. etcdctl trims its white space, which gives the
+// password in c.Spec. A member decodes the line of a password file, and keeps its spaces. That password is used if the
+// cluster rejects etcdctl's.
+func (c *Connector) ChoosePassword(line string) {
+	decoded, err := textfile.DecodeValue([]byte(line))
+	if err != nil || decoded == "" || !c.LogsIn() || decoded == c.Spec.Auth.Password {
+		return
+	}
+	if utf8.ValidString(c.Spec.Auth.Password) { // Otherwise it cannot even be sent.
+		quiet := *c
+		quiet.Logger = zap.NewNop()
+		if _, err := LoginAtAny(c.Spec.Endpoints, quiet.LoginAt); !errors.Is(err, rpctypes.ErrAuthFailed) {
+			return
+		}
+	}
+	c.Spec.Auth.Password = decoded
 }
 
 // withToken returns a copy of the connector that does not log in, and sends token if it is not empty.
