@@ -14,6 +14,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/terminal"
 	"kvd/internal/pki/adminclient"
 	"kvd/internal/pki/parentca"
@@ -283,7 +284,7 @@ func readReply(ctx context.Context, s *session, prompt string) (reply string, ha
 	s.warnf("%s", prompt)
 	replies := make(chan string, 1)
 	go func() { // A read cannot be canceled. If it is abandoned, it ends with the process.
-		line, _ := bufio.NewReader(in).ReadString('\n') // a read error counts as an empty line
+		line, _ := bounded.ReadLine(bufio.NewReader(in), bounded.ReplyBytes) // a read error counts as an empty line
 		replies <- line
 	}()
 	var line string

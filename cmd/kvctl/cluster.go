@@ -11,6 +11,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/base/bounded"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/pki/adminclient"
 )
@@ -136,7 +137,7 @@ func runRaiseVersion(p *program, s *session, yes bool) error {
 		"etcd %[1]s will no longer start on the members' data.\n", from, to)
 	if !yes {
 		p.warnf("Raise it? [y/N] ")
-		reply, _ := bufio.NewReader(p.in).ReadString('\n') // a read error counts as "no"
+		reply, _ := bounded.ReadLine(bufio.NewReader(p.in), bounded.ReplyBytes) // a read error counts as "no"
 		if !cli.IsYes(reply) {
 			return cli.Failf(cli.ExitError, "canceled; the cluster version is still %s. Use --yes to skip the confirmation", from)
 		}

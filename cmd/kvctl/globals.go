@@ -1,6 +1,8 @@
 package main
 
 import (
+	"cmp"
+	"strconv"
 	"strings"
 	"time"
 
@@ -8,6 +10,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/base/bounded"
 )
 
 // globals holds the flags that every command accepts.
@@ -70,6 +73,23 @@ func (g *globals) bind(root *cobra.Command) {
 	_ = root.RegisterFlagCompletionFunc("write-out", cli.OneOf(cli.Formats()...))
 	fs.VisitAll(func(f *pflag.Flag) { _ = fs.MarkHidden(f.Name) })
 }
+
+// maxRequestBytes returns the size of the largest request that the client sends. It also reads the flag's variables,
+// because commands read their input before they call prepare.
+func (p *program) maxRequestBytes() int64 {
+	limit := int64(p.globals.maxRequestBytes)
+	for _, prefix := range envPrefixes {
+		n, _ := strconv.ParseInt(p.getenv(envName(prefix, "max-request-bytes")), 0, 64) // prepare reports an invalid value.
+		limit = cmp.Or(limit, n)
+	}
+	if limit <= 0 {
+		return 2 << 20 // the default of etcd's client
+	}
+	return min(limit, bounded.MessageBytes)
+}
+
+// maxInputBytes limits the input for one request. An escape sequence takes up to ten characters for a byte.
+func (p *program) maxInputBytes() int64 { return max(bounded.FileBytes, 10*p.maxRequestBytes()) }
 
 // envPrefixes lists the prefixes of environment variables in order of precedence. ETCDCTL_ is
 // included so that an environment set up for etcdctl also works for kvctl.

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -16,6 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/base/bounded"
 )
 
 var errPutArgs = errors.New("put command needs 1 argument and input from stdin or 2 arguments")
@@ -38,8 +38,8 @@ func (o *putOptions) bind(cmd *cobra.Command) {
 }
 
 // request validates the arguments and builds the request. If args has no value, request reads the
-// value from in.
-func (o *putOptions) request(args []string, in io.Reader) (key, value string, opts []clientv3.OpOption, err error) {
+// value from in, up to limit bytes.
+func (o *putOptions) request(args []string, in io.Reader, limit int64) (key, value string, opts []clientv3.OpOption, err error) {
 	switch {
 	case len(args) == 0:
 		return "", "", nil, cli.Fail(cli.ExitBadArgs, errPutArgs)
@@ -56,7 +56,10 @@ func (o *putOptions) request(args []string, in io.Reader) (key, value string, op
 	case len(args) > 1:
 		value = args[1]
 	default:
-		text, err := io.ReadAll(in)
+		text, err := bounded.ReadAll(in, limit)
+		if bounded.IsTooLarge(err) { // The exit code is that of a request that is too large.
+			return "", "", nil, cli.Failf(cli.ExitError, "read the value from standard input: %w, or raise --max-request-bytes", err)
+		}
 		if err != nil || len(text) == 0 {
 			return "", "", nil, cli.Fail(cli.ExitBadArgs, errPutArgs)
 		}
@@ -116,7 +119,7 @@ func runPut(p *program, cmd *cobra.Command, args []string, o *putOptions) error 
 	if len(args) == 1 && !o.ignoreValue {
 		p.promptIfInteractive("Type the value, then press Ctrl-D on an empty line.")
 	}
-	key, value, opts, err := o.request(args, p.in)
+	key, value, opts, err := o.request(args, p.in, p.maxInputBytes())
 	if err != nil {
 		return err
 	}
@@ -145,10 +148,9 @@ func (o *putOptions) readFile(p *program, cmd *cobra.Command) ([]byte, error) {
 		defer file.Close()
 		in = file
 	}
-	const defaultLimit = 2 << 20 // of etcd's client
-	limit := cmp.Or(p.globals.maxRequestBytes, defaultLimit)
-	value, err := io.ReadAll(io.LimitReader(in, int64(limit)+1))
-	if len(value) > limit {
+	limit := p.maxRequestBytes()
+	value, err := bounded.ReadAll(in, limit)
+	if bounded.IsTooLarge(err) {
 		return nil, fmt.Errorf("the file exceeds the request size limit of %d bytes; "+
 			"store less, or raise --max-request-bytes here and max-request-bytes on the members", limit)
 	}

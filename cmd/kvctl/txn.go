@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/base/bounded"
 	"kvd/internal/client/txnsyntax"
 )
 
@@ -66,7 +67,7 @@ func runTxn(p *program, cmd *cobra.Command, args []string, interactive bool) err
 	if !interactive {
 		p.promptIfInteractive("Type the transaction. Use -i for prompts, or --help for an example.")
 	}
-	lines := &txnInput{program: p, lines: bufio.NewReader(p.in)}
+	lines := &txnInput{program: p, lines: bufio.NewReader(bounded.NewReader(p.in, p.maxInputBytes()))}
 	prompt := func(text string) error {
 		if !interactive {
 			return nil
@@ -116,7 +117,7 @@ type txnInput struct {
 // user can retype it.
 func readSection[T any](in *txnInput, parse func(line string) (T, error)) (items []T, err error) {
 	for {
-		line, err := in.lines.ReadString('\n')
+		line, err := bounded.ReadLine(in.lines, in.maxInputBytes())
 		if err != nil {
 			return nil, cli.Fail(cli.ExitInvalidInput, err)
 		}
@@ -147,7 +148,7 @@ func (in *txnInput) confirm() error {
 		return nil
 	}
 	in.warnf("The transaction is:\n%s\nSend it? [y/N] ", strings.Join(in.accepted, "\n"))
-	reply, _ := in.lines.ReadString('\n') // a read error counts as "no"
+	reply, _ := bounded.ReadLine(in.lines, bounded.ReplyBytes) // a read error counts as "no"
 	if !cli.IsYes(reply) {
 		return cli.Failf(cli.ExitInvalidInput, "the transaction was not sent")
 	}
@@ -189,7 +190,7 @@ func parseRequest(p *program, line string) (op clientv3.Op, err error) {
 		}),
 		subcommand("put", put.bind, func(args []string) (clientv3.Op, error) {
 			// Standard input holds the transaction, never a value.
-			key, value, opts, err := put.request(args, strings.NewReader(""))
+			key, value, opts, err := put.request(args, strings.NewReader(""), 0)
 			return clientv3.OpPut(key, value, opts...), err
 		}),
 		subcommand("del", del.bind, func(args []string) (clientv3.Op, error) {

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/terminal"
 	"kvd/internal/client/apiclient"
 )
@@ -123,7 +124,11 @@ func runUserAdd(p *program, cmd *cobra.Command, user string, o *userAddOptions) 
 // standard input instead.
 func (p *program) readNewPassword(user string, interactive bool) (password string, err error) {
 	if !interactive {
-		if _, err := fmt.Fscanf(p.in, "%s", &password); err != nil || password == "" {
+		_, err := fmt.Fscanf(bounded.NewReader(p.in, bounded.ReplyBytes), "%s", &password)
+		if bounded.IsTooLarge(err) {
+			return "", fmt.Errorf("read the password: %w", err)
+		}
+		if err != nil || password == "" {
 			return "", fmt.Errorf("%w: no password on standard input", errEmptyPassword)
 		}
 		return password, nil

@@ -13,6 +13,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/base/bounded"
 	"kvd/internal/client/txnsyntax"
 )
 
@@ -34,12 +35,13 @@ func runWatchInteractive(p *program, cmd *cobra.Command, fromEnv []string) error
 	// A read from standard input cannot be interrupted, so this goroutine may outlive the function.
 	// The process exits right afterwards.
 	lines := make(chan string)
+	limit := p.maxInputBytes()
 	watches := interactiveWatches{events: make(chan watchEvent), failed: make(chan error)}
 	go func() {
 		in := bufio.NewReader(p.in)
 		for {
-			line, err := in.ReadString('\n')
-			if err == io.EOF && p.isInteractive() { // Ctrl-D
+			line, err := bounded.ReadLine(in, limit)
+			if errors.Is(err, io.EOF) && p.isInteractive() { // Ctrl-D
 				watches.fail(ctx, nil)
 				return
 			}

@@ -18,6 +18,7 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/terminal"
 )
 
@@ -157,7 +158,7 @@ func (t *tool) interactive() bool {
 // promptGeneration lets the user choose among overlapping generations.
 func promptGeneration(ctx context.Context, t *tool, overlap *backup.OverlapError) (string, error) {
 	fmt.Fprintf(t.errs, "Note: %s.\nWhich generation belongs to the real cluster? Type its name: ", overlap)
-	line, err := untilDone(ctx, func() (string, error) { return bufio.NewReader(t.in).ReadString('\n') })
+	line, err := untilDone(ctx, func() (string, error) { return bounded.ReadLine(bufio.NewReader(t.in), bounded.ReplyBytes) })
 	if err != nil && !errors.Is(err, io.EOF) {
 		return "", err
 	}

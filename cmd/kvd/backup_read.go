@@ -13,6 +13,7 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
+	"kvd/internal/base/bounded"
 )
 
 // newBackupReadCommand returns the hidden command that "kvctl get --backup" runs. It reads a
@@ -61,7 +62,7 @@ func runBackupRead(ctx context.Context, t *tool, point *pointInTimeFlags, target
 	if !goal.Time.IsZero() {
 		point.at = goal.String() // The cache server may have been started in another time zone.
 	}
-	request, err := untilDone(ctx, func() ([]byte, error) { return io.ReadAll(t.in) })
+	request, err := untilDone(ctx, func() ([]byte, error) { return bounded.ReadAll(t.in, bounded.FileBytes) })
 	if err != nil {
 		return fmt.Errorf("read the request: %w", err)
 	}

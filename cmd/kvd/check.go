@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/prose"
 	"kvd/internal/config"
 	"kvd/internal/replica/bootstrap"
@@ -43,7 +44,7 @@ or "kvd hashkv" across members.`,
   kvd check -w json /var/backups/kvd.db`,
 		Run: t.run(func(cmd *cobra.Command, args []string) error {
 			if at.DataDir != "" && !cmd.Flags().Changed("wal-dir") {
-				at.WALDir = config.WALDirOf(at.DataDir, os.Environ(), os.ReadFile)
+				at.WALDir = config.WALDirOf(at.DataDir, os.Environ(), bounded.ReadConfig)
 			}
 			return runCheck(t, &at, args)
 		}),

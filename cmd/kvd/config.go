@@ -12,6 +12,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/base/atomicfile"
+	"kvd/internal/base/bounded"
 	"kvd/internal/config"
 	"kvd/internal/daemon"
 	"kvd/internal/systemd/units"
@@ -61,7 +62,7 @@ func runConfig(args []string, out, errs io.Writer) int {
 	if asksForHelp(args[1:]) {
 		return printHelp(out, configUsage)
 	}
-	text, status := show[args[0]](args[1:], os.Environ(), os.ReadFile)
+	text, status := show[args[0]](args[1:], os.Environ(), bounded.ReadConfig)
 	fmt.Fprint(out, text)
 	return status
 }
@@ -159,11 +160,11 @@ func runImportConfig(t *tool, f *importFlags, args []string) error {
 func (f *importFlags) read(args []string) (*config.Imported, error) {
 	switch {
 	case f.environment:
-		return config.ImportEnvironment(os.Environ(), os.ReadFile)
+		return config.ImportEnvironment(os.Environ(), bounded.ReadConfig)
 	case f.environmentFile != "":
-		return config.ImportEnvironmentFile(f.environmentFile, os.ReadFile)
+		return config.ImportEnvironmentFile(f.environmentFile, bounded.ReadConfig)
 	}
-	return config.ImportFile(args[0], os.ReadFile)
+	return config.ImportFile(args[0], bounded.ReadConfig)
 }
 
 // writeOutput writes the file that --output names.

@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/terminal"
 )
 
@@ -64,7 +65,7 @@ func (c console) Confirm() error {
 // confirm asks for confirmation before data is replaced. It accepts only the full word "yes".
 func confirm(in io.Reader, out io.Writer) (bool, error) {
 	fmt.Fprint(out, "Type yes to continue: ")
-	line, err := bufio.NewReader(in).ReadString('\n')
+	line, err := bounded.ReadLine(bufio.NewReader(in), bounded.ReplyBytes)
 	if err != nil && !errors.Is(err, io.EOF) {
 		return false, err
 	}

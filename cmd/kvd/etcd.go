@@ -12,6 +12,7 @@ import (
 
 	"kvd"
 	"kvd/cmd/internal/cli"
+	"kvd/internal/base/bounded"
 	"kvd/internal/config"
 	"kvd/internal/state/member"
 )
@@ -33,7 +34,9 @@ func runEtcd(args []string, out, errs io.Writer) int {
 		return run(args, out, errs)
 	}
 	return runDaemon(frontend{
-		load:         func(args []string) (*config.Config, error) { return config.LoadAsEtcd(args, os.Environ(), os.ReadFile) },
+		load: func(args []string) (*config.Config, error) {
+			return config.LoadAsEtcd(args, os.Environ(), bounded.ReadConfig)
+		},
 		printUsage:   func(out io.Writer) int { return printHelp(out, cli.WrapHelp(etcdHelp)) },
 		printVersion: printEtcdVersion,
 	}, args, out, errs)

@@ -15,6 +15,7 @@ import (
 
 	"kvd"
 	"kvd/cmd/internal/cli"
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/terminal"
 	"kvd/internal/config"
 	"kvd/internal/daemon"
@@ -103,7 +104,7 @@ func printVersion(out io.Writer) int {
 
 // load reads the configuration of this process.
 func load(args []string) (*config.Config, error) {
-	return config.Load(args, os.Environ(), os.ReadFile)
+	return config.Load(args, os.Environ(), bounded.ReadConfig)
 }
 
 // logConfigError reports why the configuration was rejected. Under systemd, it always logs to the

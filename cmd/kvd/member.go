@@ -4,11 +4,11 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"os"
 	"strings"
 	"time"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/base/bounded"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/cluster/provision"
 	"kvd/internal/config"
@@ -120,7 +120,7 @@ func runMember(args []string, in io.Reader, out, errs io.Writer) int {
 		fmt.Fprintln(errs, "kvd member rejoin:", err)
 		return config.ExitStatus
 	}
-	c, err := config.LoadForTools(rest, config.EnvironWithout(apiclient.PasswordVariable), os.ReadFile)
+	c, err := config.LoadForTools(rest, config.EnvironWithout(apiclient.PasswordVariable), bounded.ReadConfig)
 	switch {
 	case errors.Is(err, config.ErrHelp):
 		fmt.Fprint(out, memberUsage)

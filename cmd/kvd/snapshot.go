@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/base/bounded"
 	"kvd/internal/cluster/provision"
 	"kvd/internal/config"
 	"kvd/internal/daemon"
@@ -188,7 +189,7 @@ func runSnapshotRestore(t *tool, cmd *cobra.Command, f *restoreFlags, args []str
 // restoreChecked performs a restore. If the target is the data directory of this host's configured member,
 // it first asks that member's cluster.
 func restoreChecked(ctx context.Context, r *offline.Restore, o offline.Options) (offline.Outcome, error) {
-	if c := config.OfDataDir(r.Member.DataDir, os.Environ(), os.ReadFile); c != nil {
+	if c := config.OfDataDir(r.Member.DataDir, os.Environ(), bounded.ReadConfig); c != nil {
 		if err := provision.CheckRestore(ctx, c, r, o); err != nil {
 			return offline.Outcome{}, err
 		}
@@ -203,7 +204,7 @@ func (f *restoreFlags) describeMember(r *offline.Restore) (done func(), err erro
 	}
 	// Without the service's TLS settings, only members that use plaintext can be asked.
 	client := peer.NewClient(peer.ClientOptions{})
-	if c := config.OfDataDir(f.dataDir, os.Environ(), os.ReadFile); c != nil {
+	if c := config.OfDataDir(f.dataDir, os.Environ(), bounded.ReadConfig); c != nil {
 		if configured, err := daemon.NewPeerClient(c); err == nil {
 			client = configured
 		}
@@ -230,7 +231,7 @@ func (f *restoreFlags) memberOptions(o *bootstrap.Options) error {
 		f.dataDir = f.name + ".etcd"
 	}
 	if !f.given("wal-dir") {
-		f.walDir = config.WALDirOf(f.dataDir, os.Environ(), os.ReadFile)
+		f.walDir = config.WALDirOf(f.dataDir, os.Environ(), bounded.ReadConfig)
 	}
 	*o = bootstrap.Options{
 		DataDir: f.dataDir, WALDir: f.walDir, Name: f.name, Token: f.token,

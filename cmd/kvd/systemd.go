@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/base/bounded"
 	"kvd/internal/config"
 	"kvd/internal/daemon"
 	"kvd/internal/systemd"
@@ -129,7 +130,7 @@ func generateUnits(dir string) error {
 // checkAsService runs "kvd config check" in a process that systemd has started with the service's
 // user, environment and credentials.
 func checkAsService(ctx context.Context, service units.Service, flags []string, out io.Writer) int {
-	text, status := config.Check(flags, os.Environ(), os.ReadFile, func(c *config.Config) config.Errors {
+	text, status := config.Check(flags, os.Environ(), bounded.ReadConfig, func(c *config.Config) config.Errors {
 		_, err := load(flags) // Unlike a tool, the daemon rejects a credential that the unit does not pass.
 		if errs, ok := errors.AsType[config.Errors](err); ok {
 			return errs

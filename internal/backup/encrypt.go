@@ -14,9 +14,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"os"
 	"strings"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/textfile"
 	"kvd/internal/storage/entries"
 )
@@ -45,7 +45,7 @@ func ReadKeys(path string) (all Keys, err error) {
 			"which does not allow AES-GCM with counter nonces; " +
 			"use GODEBUG=fips140=on, or remove backup-key-file and encrypt the storage instead")
 	}
-	text, err := os.ReadFile(path)
+	text, err := bounded.ReadFile(path)
 	if err != nil {
 		return nil, fmt.Errorf("read the backup key file: %w", err)
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/klauspost/compress/zstd"
 	"go.etcd.io/raft/v3/raftpb"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/storage/entries"
 )
 
@@ -23,7 +24,8 @@ type SegmentReader struct {
 
 // NewSegmentReader returns a reader for the segments in an archive. The caller must close it.
 func NewSegmentReader(from Archive) (*SegmentReader, error) {
-	decoder, err := zstd.NewReader(nil, zstd.WithDecoderConcurrency(1), zstd.WithDecoderLowmem(true))
+	decoder, err := zstd.NewReader(nil, zstd.WithDecoderConcurrency(1), zstd.WithDecoderLowmem(true),
+		zstd.WithDecoderMaxMemory(maxSegmentBytes))
 	return &SegmentReader{from: from, decoder: decoder}, err
 }
 
@@ -57,12 +59,15 @@ func (r *SegmentReader) Read(ctx context.Context, obj Object) (h Header, all []*
 	defer func() { err = errors.Join(err, object.Close()) }()
 	body := &bytes.Buffer{}
 	body.Grow(int(min(obj.Size, maxPrealloc)) + bytes.MinRead)
-	if _, err := body.ReadFrom(object); err != nil {
+	if _, err := body.ReadFrom(bounded.NewReader(object, maxSegmentBytes)); err != nil {
 		return Header{}, nil, err
 	}
 	all, err = r.decode(obj, body.Bytes())
 	return object.Header, all, err
 }
+
+// maxSegmentBytes allows for an entry of any size.
+const maxSegmentBytes = 2 * bounded.MessageBytes
 
 // maxPrealloc limits allocations that are based on an object's name or size, which are untrusted.
 const maxPrealloc = 16 << 20

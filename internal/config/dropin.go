@@ -10,6 +10,8 @@ import (
 	"strings"
 
 	"golang.org/x/sys/unix"
+
+	"kvd/internal/base/bounded"
 )
 
 // DropInVariable is set in the unit of a member whose TLS settings are in a drop-in file. It has no
@@ -46,7 +48,7 @@ func Preview(file string, environ []string, texts map[string][]byte) (*Config, e
 		if text, ok := texts[name]; ok {
 			return text, nil
 		}
-		return os.ReadFile(name)
+		return bounded.ReadConfig(name)
 	}, line)
 	return l.finish(line, defaultHost)
 }

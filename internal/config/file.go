@@ -12,6 +12,8 @@ import (
 	"kvd/internal/config/etcdconfig"
 )
 
+const flatOptionsHint = "options are flat: name = value, without [table]"
+
 // parseFile applies the options in a configuration file, which is TOML or etcd's YAML.
 func (l *loader) parseFile(name string, data []byte) {
 	data, err := textfile.Decode(data)
@@ -28,6 +30,10 @@ func (l *loader) parseFile(name string, data []byte) {
 			"this file contains etcd environment variables", "convert it with: kvd import-config --environment-file "+name))
 		return
 	}
+	if at, found := findDeepNesting(data); found {
+		l.rejectFile(atFile(name, at).newError("", fmt.Sprintf("the nesting exceeds %d levels", maxNesting), flatOptionsHint))
+		return
+	}
 	values := map[string]any{}
 	if _, err := toml.Decode(string(data), &values); err != nil {
 		l.rejectFile(syntaxError(name, data, err))
@@ -41,8 +47,7 @@ func (l *loader) parseFile(name string, data []byte) {
 		}
 		from := atFile(name, k.position)
 		if k.table {
-			l.errs = append(l.errs, from.newError(k.name, "expected an option, found a table",
-				"options are flat: name = value, without [table]"))
+			l.errs = append(l.errs, from.newError(k.name, "expected an option, found a table", flatOptionsHint))
 			continue
 		}
 		option := strings.ReplaceAll(k.name, "_", "-")

@@ -166,3 +166,36 @@ func scanKeys(data []byte) []keyAt {
 	}
 	return keys
 }
+
+// maxNesting limits the brackets and dotted keys around a value. No option needs more than one level, and the
+// TOML decoder's memory grows with the square of the depth.
+const maxNesting = 16
+
+// findDeepNesting returns where a TOML file, which may be invalid, exceeds maxNesting.
+func findDeepNesting(data []byte) (at position, found bool) {
+	s := scanner{data: data, line: 1}
+	brackets, dots := 0, 0
+	for s.i < len(s.data) {
+		switch s.data[s.i] {
+		case '"', '\'':
+			s.quoted()
+			continue
+		case '#':
+			s.rest()
+			continue
+		case '[', '{':
+			brackets++
+		case ']', '}':
+			brackets = max(brackets-1, 0)
+		case '.':
+			dots++
+		case ',', '\n', '/': // A slash is part of a URL that lacks its quotes, which gets a better message.
+			dots = 0
+		}
+		if brackets+dots > maxNesting {
+			return position{s.line, s.i - s.start + 1}, true
+		}
+		s.next()
+	}
+	return position{}, false
+}

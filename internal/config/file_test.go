@@ -6,6 +6,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 func TestFileAcceptsNativeTOMLTypes(t *testing.T) {
@@ -217,4 +219,12 @@ func TestExamplesAreValid(t *testing.T) {
 			t.Errorf("%s: %v", file, err)
 		}
 	}
+}
+
+func TestDeepNestingIsRejectedBeforeItIsDecoded(t *testing.T) {
+	many := func(text string) string { return strings.Repeat(text, 100) }
+	for _, line := range []string{many("a.") + "a = 1", many(`"a".`) + "a = 1", "[" + many("a.") + "a]", many("a = {b = 1, "), "a = " + many("[")} {
+		testkit.Contains(t, errorsOf(t, sources{file: "name = 'x'\n" + line}).Error(), ":2:", "the nesting exceeds 16 levels")
+	}
+	mustLoad(t, sources{file: "# " + many("[.") + "\ninitial-cluster-token = '" + many("[.") + "'\n"})
 }

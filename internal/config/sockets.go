@@ -4,9 +4,9 @@ import (
 	"fmt"
 	"net"
 	"net/url"
-	"os"
 	"slices"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/systemd"
 	"kvd/internal/transport/listen"
 )
@@ -79,7 +79,7 @@ func (c *Config) OptionOfSocket(socket string, address net.Addr) (string, error)
 // sockets keep their addresses.
 func LoadFile(name string, data []byte) (*Config, error) {
 	l := newLoader(nil)
-	l.parseFiles(os.ReadFile, name, data)
+	l.parseFiles(bounded.ReadConfig, name, data)
 	clients, _ := l.config.socketOptions(systemd.SocketClient)
 	peers, _ := l.config.socketOptions(systemd.SocketPeer)
 	if l.unreadable || slices.ContainsFunc(slices.Concat(clients, peers), func(o listenOption) bool { return l.bad[o.name] }) {

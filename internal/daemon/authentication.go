@@ -5,7 +5,6 @@ import (
 	"errors"
 	"io/fs"
 	"log/slog"
-	"os"
 	"path/filepath"
 	"sync"
 	"time"
@@ -13,6 +12,7 @@ import (
 	"kvd/internal/api"
 	"kvd/internal/api/credential"
 	"kvd/internal/base/atomicfile"
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/clock"
 	"kvd/internal/config"
 )
@@ -64,7 +64,7 @@ func (a authentication) keepTokensInUse(s *services, dir string, log *slog.Logge
 		return
 	}
 	path := filepath.Join(dir, tokensInUseFile)
-	saved, err := os.ReadFile(path)
+	saved, err := bounded.ReadFile(path)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		log.Warn("failed to read the tokens in use; clients may have to log in again", "error", err)
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"kvd/internal/api"
+	"kvd/internal/base/bounded"
 	"kvd/internal/cluster/autorejoin"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
@@ -129,7 +130,7 @@ func openCertificates(c *config.Config, log *slog.Logger) (_ certManager, err er
 	}()
 	withSecret := files
 	if path, err := systemd.CredentialPath("credential:"+pki.Credential, os.Getenv); err == nil {
-		withSecret.Secret, err = os.ReadFile(path)
+		withSecret.Secret, err = bounded.ReadFile(path)
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return nil, err
 		}

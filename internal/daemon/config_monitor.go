@@ -2,7 +2,6 @@ package daemon
 
 import (
 	"context"
-	"io"
 	"os"
 	"path/filepath"
 	"slices"
@@ -12,6 +11,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/clock"
 	"kvd/internal/base/metric"
 	"kvd/internal/config"
@@ -148,7 +148,7 @@ func takeUpgradeReport() string {
 		return ""
 	}
 	defer file.Close()
-	text, err := io.ReadAll(file)
+	text, err := bounded.ReadAll(file, bounded.FileBytes)
 	if err != nil || len(text) == 0 || file.Truncate(0) != nil {
 		return ""
 	}

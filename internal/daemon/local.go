@@ -12,6 +12,7 @@ import (
 	"slices"
 
 	"kvd/internal/api/credential"
+	"kvd/internal/base/bounded"
 	"kvd/internal/cluster/restart"
 	"kvd/internal/config"
 	"kvd/internal/pki/admin"
@@ -129,7 +130,7 @@ func atDefaultEndpoint(port *listen.Port) bool {
 
 // warnAboutUnmatchableUsers warns about users in system-users that the member cannot identify.
 func warnAboutUnmatchableUsers(users *credential.SystemUsers, log *slog.Logger) {
-	uidMap, err := os.ReadFile("/proc/self/uid_map")
+	uidMap, err := bounded.ReadFile("/proc/self/uid_map")
 	if err != nil {
 		uidMap = []byte("0 0 4294967295") // The kernel has no user namespaces.
 	}

@@ -9,6 +9,7 @@ import (
 	"os"
 	"time"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/clock"
 	"kvd/internal/config"
 	"kvd/internal/replica"
@@ -34,7 +35,7 @@ func watchForceOption(ctx context.Context, c *config.Config, log *slog.Logger) {
 			return
 		}
 		absent++
-		now, err := config.LoadForTools([]string{"--config-file=" + c.File}, os.Environ(), os.ReadFile)
+		now, err := config.LoadForTools([]string{"--config-file=" + c.File}, os.Environ(), bounded.ReadConfig)
 		if err != nil || now.Unsafe.ForceNewCluster {
 			absent = 0
 		}

@@ -7,7 +7,6 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
-	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -15,6 +14,7 @@ import (
 	"time"
 	"unicode"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/clock"
 	"kvd/internal/config"
 	"kvd/internal/doctor/notice"
@@ -84,7 +84,7 @@ func (w *splitBrainWatch) recordCertificates() error {
 	if err != nil {
 		return err
 	}
-	w.recovery.CAs, err = os.ReadFile(w.config.PeerTLS.TrustedCAFile)
+	w.recovery.CAs, err = bounded.ReadFile(w.config.PeerTLS.TrustedCAFile)
 	if err != nil {
 		return err
 	}

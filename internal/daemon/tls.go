@@ -7,7 +7,6 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
-	"io"
 	"log/slog"
 	"net/http"
 	"net/url"
@@ -19,6 +18,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/clock"
 	"kvd/internal/config"
 	"kvd/internal/doctor/symptom"
@@ -134,7 +134,7 @@ func RejectedTLSFiles(ctx context.Context, c *config.Config) (reason string, err
 	if response.StatusCode != http.StatusOK && response.StatusCode != http.StatusConflict {
 		return "", fmt.Errorf("GET %s: %s", tlsCheckPath, response.Status)
 	}
-	text, err := io.ReadAll(response.Body)
+	text, err := bounded.ReadAll(response.Body, bounded.FileBytes)
 	return string(text), err
 }
 

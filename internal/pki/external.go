@@ -4,8 +4,9 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
-	"os"
 	"time"
+
+	"kvd/internal/base/bounded"
 )
 
 // ErrExternal means that the cluster's certificates come from an external CA, so kvd cannot issue,
@@ -41,7 +42,7 @@ func (k *keys) pinnedCertificate() (*x509.Certificate, error) {
 	case k.externalCert == "":
 		return k.members[0].cert, nil
 	}
-	text, err := os.ReadFile(k.externalCert)
+	text, err := bounded.ReadFile(k.externalCert)
 	if err != nil {
 		return nil, err
 	}

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"kvd/internal/base/atomicfile"
+	"kvd/internal/base/bounded"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
 )
@@ -55,7 +56,7 @@ type state struct {
 
 // Load reads the state file. A missing file is not an error.
 func (p *Peers) Load() error {
-	data, err := os.ReadFile(p.StateFile)
+	data, err := bounded.ReadFile(p.StateFile)
 	if errors.Is(err, os.ErrNotExist) || p.StateFile == "" {
 		return nil
 	}

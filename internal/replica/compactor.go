@@ -11,6 +11,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/base/atomicfile"
+	"kvd/internal/base/bounded"
 	"kvd/internal/state"
 	"kvd/internal/state/mvcc"
 )
@@ -190,7 +191,7 @@ func openSampleFile(env *environment, c *compactor, revision int64) *sampleFile 
 		return f
 	}
 	var saved savedSamples
-	data, err := os.ReadFile(f.deps.SampleFile)
+	data, err := bounded.ReadFile(f.deps.SampleFile)
 	if err == nil {
 		err = json.Unmarshal(data, &saved)
 	}

@@ -10,12 +10,13 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"os"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/golang-jwt/jwt/v5"
+
+	"kvd/internal/base/bounded"
 )
 
 var (
@@ -144,7 +145,7 @@ func readKey(option, path string) ([]byte, error) {
 	if path == "" {
 		return nil, nil
 	}
-	data, err := os.ReadFile(path)
+	data, err := bounded.ReadFile(path)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %s: %w", ErrOptions, option, err)
 	}

@@ -8,7 +8,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"os"
 	"runtime"
 	"strings"
 	"sync"
@@ -17,6 +16,7 @@ import (
 	"golang.org/x/crypto/bcrypt"
 
 	"kvd/internal/api/admission"
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/textfile"
 )
 
@@ -97,7 +97,7 @@ func HashLegacyPassword(password string) ([]byte, error) {
 // ReadPassword returns the password in a text file, without a byte order mark or final line breaks.
 // Its errors never quote the file's content.
 func ReadPassword(path string) (string, error) {
-	data, err := os.ReadFile(path)
+	data, err := bounded.ReadFileUpTo(path, bounded.ReplyBytes)
 	if err != nil {
 		return "", err
 	}

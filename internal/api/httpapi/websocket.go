@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/gorilla/websocket"
+
+	"kvd/internal/base/bounded"
 )
 
 // A script in a browser cannot read a response while it is still writing the request, so it uses a
@@ -78,7 +80,7 @@ func (h *jsonHandler) receive(conn *websocket.Conn, to io.Writer) error {
 		}
 		body.from = frame
 		body.renew(h.limit + 1) // the WebSocket's read limit enforces the size
-		text, err := io.ReadAll(body)
+		text, err := bounded.ReadAll(body, h.limit+1)
 		body.release()
 		if err != nil {
 			return io.EOF

@@ -11,12 +11,12 @@ import (
 	"fmt"
 	"log/slog"
 	"net/url"
-	"os"
 	"slices"
 	"time"
 
 	"kvd/internal/backup"
 	"kvd/internal/backup/target"
+	"kvd/internal/base/bounded"
 	"kvd/internal/state/member"
 	"kvd/internal/transport/localhost"
 )
@@ -150,7 +150,7 @@ func hostIDOf(all []member.Member) string {
 			return ""
 		}
 	}
-	id, err := os.ReadFile("/etc/machine-id")
+	id, err := bounded.ReadFile("/etc/machine-id")
 	if id = bytes.TrimSpace(id); err != nil || len(id) == 0 {
 		return ""
 	}

@@ -13,6 +13,7 @@ import (
 
 	"github.com/minio/minio-go/v7/pkg/credentials"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/clock"
 )
 
@@ -255,7 +256,7 @@ func (p *provider) readFile(ctx context.Context, path string) ([]byte, error) {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		text, err = os.ReadFile(path)
+		text, err = bounded.ReadFile(path)
 		<-p.reading
 	}()
 	select {

@@ -14,6 +14,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"kvd/internal/base/bounded"
 )
 
 // tempPrefix starts the names of files that are still being written.
@@ -130,7 +132,7 @@ func (d directory) explainRead(err error) error {
 	if !errors.Is(err, unix.EIO) {
 		return err
 	}
-	if _, failed := os.ReadFile(d.path(IdentityName)); failed != nil {
+	if _, failed := bounded.ReadFile(d.path(IdentityName)); failed != nil {
 		return err
 	}
 	return fmt.Errorf("%w (%w)", ErrUnreadable, err)

@@ -9,12 +9,13 @@ import (
 	"fmt"
 	"io"
 	"net/http"
-	"os"
 	"strings"
 	"sync"
 	"time"
 
 	"github.com/minio/minio-go/v7"
+
+	"kvd/internal/base/bounded"
 )
 
 const (
@@ -81,7 +82,7 @@ func (t *bundleTransport) load() (*http.Transport, error) {
 	if t.trusting != nil {
 		return t.trusting, nil
 	}
-	text, err := os.ReadFile(t.bundle)
+	text, err := bounded.ReadFile(t.bundle)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", errBundle, err)
 	}

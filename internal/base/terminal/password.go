@@ -9,6 +9,8 @@ import (
 	"strings"
 
 	"golang.org/x/sys/unix"
+
+	"kvd/internal/base/bounded"
 )
 
 // PromptPassword reads one line, with echo disabled if in is a terminal. Like etcdctl, it prints
@@ -29,7 +31,7 @@ func PromptSecretLine(prompt string, in io.Reader, out io.Writer) (string, error
 		}
 		defer show()
 	}
-	line, err := readLine(in)
+	line, err := readLine(bounded.NewReader(in, bounded.ReplyBytes))
 	if err != nil {
 		return "", fmt.Errorf("read the password: %w", err)
 	}

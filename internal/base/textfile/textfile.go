@@ -25,9 +25,11 @@ func Decode(data []byte) ([]byte, error) {
 		order = binary.BigEndian
 	default:
 		data = bytes.TrimPrefix(data, []byte("\ufeff"))
-		for i, line := range bytes.Split(data, []byte("\n")) {
+		number := 0
+		for line := range bytes.Lines(data) {
+			number++
 			if !utf8.Valid(line) || bytes.IndexByte(line, 0) >= 0 {
-				return nil, fmt.Errorf("line %d is not valid UTF-8 text; save the file as UTF-8", i+1)
+				return nil, fmt.Errorf("line %d is not valid UTF-8 text; save the file as UTF-8", number)
 			}
 		}
 		return data, nil

@@ -21,6 +21,7 @@ import (
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/transport/httpproxy"
 )
 
@@ -71,7 +72,7 @@ func (c Credentials) Dial(ctx context.Context, endpoints []string) (*clientv3.Cl
 		}
 		spec.Auth = &clientv3.AuthConfig{Username: name, Password: secret}
 	}
-	cfg, err := clientv3.NewClientConfig(spec, zap.NewNop())
+	cfg, err := newClientConfig(spec, zap.NewNop())
 	if err != nil {
 		return nil, fmt.Errorf("connect to %s: %w", strings.Join(endpoints, ", "), err)
 	}
@@ -81,4 +82,14 @@ func (c Credentials) Dial(ctx context.Context, endpoints []string) (*clientv3.Cl
 		return nil, fmt.Errorf("connect to %s: %w", strings.Join(endpoints, ", "), err)
 	}
 	return client, nil
+}
+
+// newClientConfig is like clientv3.NewClientConfig, which reads the TLS files without a limit.
+func newClientConfig(spec *clientv3.ConfigSpec, log *zap.Logger) (*clientv3.Config, error) {
+	if files := spec.Secure; files != nil {
+		if err := bounded.CheckFiles(files.Cacert, files.Cert, files.Key); err != nil {
+			return nil, err
+		}
+	}
+	return clientv3.NewClientConfig(spec, log)
 }

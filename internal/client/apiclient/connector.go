@@ -45,7 +45,7 @@ func (c *Connector) Connect() (*clientv3.Client, error) {
 func (c *Connector) Dial(log *zap.Logger, endpoints ...string) (*clientv3.Client, error) {
 	spec := c.Spec.Clone()
 	spec.Endpoints = endpoints
-	cfg, err := clientv3.NewClientConfig(spec, c.Logger)
+	cfg, err := newClientConfig(spec, c.Logger)
 	if err != nil {
 		return nil, c.ConfigFailed(err)
 	}
@@ -71,7 +71,7 @@ func (c *Connector) Dial(log *zap.Logger, endpoints ...string) (*clientv3.Client
 // too, but commands that query several endpoints would report its error as a failure of one
 // endpoint.
 func (c *Connector) CheckFiles() error {
-	if _, err := clientv3.NewClientConfig(c.Spec, c.Logger); err != nil {
+	if _, err := newClientConfig(c.Spec, c.Logger); err != nil {
 		return c.ConfigFailed(err)
 	}
 	return nil

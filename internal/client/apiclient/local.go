@@ -7,7 +7,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
 	"net"
 	"net/http"
@@ -22,6 +21,7 @@ import (
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/transport/localhost"
 )
 
@@ -267,6 +267,6 @@ func AskLocal(ctx context.Context, socket, method, path string, request any) (st
 		return 0, nil, err
 	}
 	defer resp.Body.Close()
-	body, err = io.ReadAll(io.LimitReader(resp.Body, maxLocalResponseBytes))
+	body, err = bounded.ReadAll(resp.Body, maxLocalResponseBytes)
 	return resp.StatusCode, body, err
 }

@@ -38,7 +38,7 @@ func (t Transport) TLSConfig(endpoint string) (*tls.Config, error) {
 	if !strings.HasPrefix(endpoint, "https://") {
 		return nil, nil
 	}
-	cfg, err := clientv3.NewClientConfig(&clientv3.ConfigSpec{Endpoints: []string{endpoint}, Secure: t.Spec.Secure}, t.Logger)
+	cfg, err := newClientConfig(&clientv3.ConfigSpec{Endpoints: []string{endpoint}, Secure: t.Spec.Secure}, t.Logger)
 	if err != nil {
 		return nil, err
 	}

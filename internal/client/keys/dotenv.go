@@ -3,11 +3,11 @@ package keys
 import (
 	"errors"
 	"fmt"
-	"io"
 	"regexp"
 	"strings"
 	"unicode"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/textfile"
 	"kvd/internal/client/browse"
 )
@@ -27,7 +27,7 @@ var (
 
 // dotenv reads lines of the form NAME=VALUE.
 func (p *parser) dotenv() error {
-	data, err := io.ReadAll(p.input)
+	data, err := bounded.ReadAll(p.input, bounded.MessageBytes) // p.input enforces maxEntryBytes.
 	if err != nil {
 		p.at.Line = p.input.lines + 1
 		return err

@@ -15,6 +15,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/client/browse"
 )
 
@@ -59,7 +60,7 @@ func (c Cluster) Edit(ctx context.Context, key, dir string, editor func(file str
 		return nil, err
 	}
 	failure := editor(file)
-	value, err := os.ReadFile(file)
+	value, err := bounded.ReadFileUpTo(file, bounded.MessageBytes)
 	if err != nil {
 		return nil, errors.Join(failure, err)
 	}

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"kvd/internal/base/atomicfile"
+	"kvd/internal/base/bounded"
 	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/state/member"
@@ -24,7 +25,7 @@ func (p *Pilot) loadOrDeleteRoles() {
 		return
 	}
 	var roles map[member.ID]*rolling.Role
-	text, err := os.ReadFile(p.RolesFile)
+	text, err := bounded.ReadFile(p.RolesFile)
 	if err != nil || json.Unmarshal(text, &roles) != nil {
 		return
 	}

@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"time"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/doctor/notice"
 	"kvd/internal/pki"
 	"kvd/internal/replica/bootstrap"
@@ -184,7 +185,7 @@ func (h *Host) key() (key crypto.Signer, err error) {
 
 // readJSON decodes a file. A missing file leaves value unchanged.
 func readJSON(path string, value any) error {
-	text, err := os.ReadFile(path)
+	text, err := bounded.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}

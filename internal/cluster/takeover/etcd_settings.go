@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"net"
 	"net/url"
-	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
@@ -15,6 +14,7 @@ import (
 	"strings"
 	"syscall"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/prose"
 	"kvd/internal/config"
 	"kvd/internal/state/member"
@@ -61,8 +61,8 @@ func (r *record) inspectEtcd(ctx context.Context) (files []settingsFile, problem
 		}
 	}
 	for _, path := range paths {
-		current, _ := os.ReadFile(path) // A missing file counts as empty.
-		original, err := os.ReadFile(originalOf(path))
+		current, _ := bounded.ReadFile(path) // A missing file counts as empty.
+		original, err := bounded.ReadFile(originalOf(path))
 		files = append(files, settingsFile{path: path, original: string(original), current: string(current), isNew: err != nil})
 	}
 	return files, problems

@@ -12,6 +12,7 @@ import (
 	"strconv"
 	"strings"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/config"
 	"kvd/internal/daemon"
 	"kvd/internal/replica/peer"
@@ -122,7 +123,7 @@ func (p *plan) inspectUnits(ctx context.Context) (problems []error) {
 			`change that to Requires=, and run "systemctl daemon-reload"`, bound, p.etcd.unit)
 	}
 	for path := range strings.FieldsSeq(p.unit.Get("DropInPaths")) {
-		if text, err := os.ReadFile(path); err == nil && overridesPlaceholder(filepath.Base(path), string(text)) {
+		if text, err := bounded.ReadFile(path); err == nil && overridesPlaceholder(filepath.Base(path), string(text)) {
 			reject(`%s would override the placeholder that keeps etcd from starting; `+
 				`give it a name that sorts before %s, and run "systemctl daemon-reload"`, path, dropInName)
 		}
@@ -158,7 +159,7 @@ func scriptsIn(command string) (scripts []string) {
 		if info, err := os.Stat(path); err != nil || !filepath.IsAbs(path) || !info.Mode().IsRegular() || info.Size() > maxScriptBytes {
 			continue
 		}
-		if text, err := os.ReadFile(path); err == nil && (bytes.HasPrefix(text, []byte("#!")) || filepath.Ext(path) == ".sh") {
+		if text, err := bounded.ReadFile(path); err == nil && (bytes.HasPrefix(text, []byte("#!")) || filepath.Ext(path) == ".sh") {
 			scripts = append(scripts, path)
 		}
 	}
@@ -171,7 +172,7 @@ func (p *plan) importSettings() (string, error) {
 	source := config.EtcdProcess{Source: "the process of " + p.etcd.unit, Args: p.etcd.args, Environ: p.etcd.environ, Dir: p.etcd.dir}
 	imported, err := config.ImportProcess(source, func(name string) ([]byte, error) {
 		p.record.EtcdSettings = append(p.record.EtcdSettings, name)
-		return os.ReadFile(name)
+		return bounded.ReadConfig(name)
 	})
 	if err != nil {
 		return "", fmt.Errorf("read etcd's settings: %w", err)

@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/replica/bootstrap"
 )
 
@@ -119,7 +120,7 @@ func isEtcd(program string) bool {
 
 // readList returns the elements of a file of procfs, or nil if the file cannot be read.
 func readList(dir, name, terminator string) []string {
-	content, err := os.ReadFile(filepath.Join(dir, name))
+	content, err := bounded.ReadFile(filepath.Join(dir, name))
 	if err != nil || len(content) == 0 {
 		return nil
 	}

@@ -16,6 +16,7 @@ import (
 	"strconv"
 
 	"kvd/internal/base/atomicfile"
+	"kvd/internal/base/bounded"
 	"kvd/internal/config"
 	servicerecord "kvd/internal/daemon/record"
 	"kvd/internal/replica/bootstrap"
@@ -80,7 +81,7 @@ type record struct {
 
 // readRecord returns the host's record, or nil if there is none.
 func readRecord() (*record, error) {
-	content, err := os.ReadFile(recordPath)
+	content, err := bounded.ReadFile(recordPath)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil //nolint:nilnil // there is no record
 	} else if err != nil {
@@ -191,7 +192,7 @@ func (r *record) adoptEdits() error {
 
 // readConfigFile returns the text of kvd.toml, and whether it has more than comments.
 func readConfigFile() (text string, hasSettings bool) {
-	content, _ := os.ReadFile(config.DefaultFile) // A missing file counts as empty.
+	content, _ := bounded.ReadFile(config.DefaultFile) // A missing file counts as empty.
 	for line := range bytes.Lines(content) {
 		line = bytes.TrimSpace(line)
 		hasSettings = hasSettings || len(line) > 0 && line[0] != '#'
@@ -228,7 +229,7 @@ func (r *record) saveOriginals() error {
 		paths = append(paths, path)
 	}
 	for _, path := range paths {
-		content, err := os.ReadFile(path)
+		content, err := bounded.ReadFile(path)
 		if err == nil {
 			err = writeFile(originalOf(path), string(content), atomicfile.Options{})
 		}
@@ -264,7 +265,7 @@ func (r *record) install() error {
 // uninstall restores those of the files that install has replaced, and removes the others.
 func uninstall(paths []string) error {
 	for _, path := range paths {
-		original, err := os.ReadFile(originalOf(path))
+		original, err := bounded.ReadFile(originalOf(path))
 		if err == nil {
 			err = installFile(path, string(original))
 		} else if errors.Is(err, fs.ErrNotExist) {

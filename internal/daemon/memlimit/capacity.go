@@ -4,13 +4,13 @@ import (
 	"bytes"
 	"fmt"
 	"math"
-	"os"
 	"path/filepath"
 	"runtime/debug"
 	"runtime/metrics"
 	"sync"
 	"time"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/prose"
 )
 
@@ -32,7 +32,7 @@ const PollInterval = 10 * time.Millisecond
 // cgroup limit counts, because exceeding memory.high or GOMEMLIMIT merely slows the process down.
 func FindCapacity(root string, l Limit) Capacity {
 	info := filepath.Join(root, "proc/meminfo")
-	text, _ := os.ReadFile(info) // A sandbox may hide the file.
+	text, _ := bounded.ReadFile(info) // A sandbox may hide the file.
 	host := bytesAfter(text, "MemTotal:")
 	swap := bytesAfter(text, "SwapTotal:")
 	c := Capacity{host: host, bytes: host + swap, from: info}

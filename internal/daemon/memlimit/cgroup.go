@@ -1,11 +1,12 @@
 package memlimit
 
 import (
-	"os"
 	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
+
+	"kvd/internal/base/bounded"
 )
 
 // cgroupLimit is a memory limit of a cgroup that contains this process.
@@ -62,7 +63,7 @@ func cgroupLimits(root string) (limits []cgroupLimit) {
 // innermost first. Some may not exist: a container can see the host's full cgroup path, although
 // only the innermost cgroups are mounted.
 func cgroupDirs(root string) (v1, v2 []string) {
-	groups, err := os.ReadFile(filepath.Join(root, "proc/self/cgroup"))
+	groups, err := bounded.ReadFile(filepath.Join(root, "proc/self/cgroup"))
 	if err != nil {
 		groups = []byte("0::/\n")
 	}
@@ -89,7 +90,7 @@ func cgroupDirs(root string) (v1, v2 []string) {
 
 // numberIn returns the number in a file, or 0 if the file is missing or says "max".
 func numberIn(path string) int64 {
-	text, err := os.ReadFile(path)
+	text, err := bounded.ReadFile(path)
 	if err != nil {
 		return 0
 	}
@@ -102,7 +103,7 @@ func numberIn(path string) int64 {
 
 // memoryStat returns the counters in a cgroup's memory.stat. It is empty if the file cannot be read.
 func memoryStat(dir string) map[string]int64 {
-	text, _ := os.ReadFile(filepath.Join(dir, "memory.stat"))
+	text, _ := bounded.ReadFile(filepath.Join(dir, "memory.stat"))
 	counters := map[string]int64{}
 	for line := range strings.Lines(string(text)) {
 		name, value, _ := strings.Cut(strings.TrimSpace(line), " ")

@@ -2,9 +2,10 @@ package memlimit
 
 import (
 	"cmp"
-	"os"
 	"path/filepath"
 	"slices"
+
+	"kvd/internal/base/bounded"
 )
 
 // The member's reserve is 1/reserveFraction of a memory pool, up to maxReserve. A child process
@@ -52,7 +53,7 @@ func FindMemoryPools(root string, l Limit) (pools []MemoryPool) {
 	}
 	meminfo := filepath.Join(root, "proc/meminfo")
 	read := func(label string) int64 {
-		text, _ := os.ReadFile(meminfo) // A sandbox may hide the file.
+		text, _ := bounded.ReadFile(meminfo) // A sandbox may hide the file.
 		return bytesAfter(text, label)
 	}
 	if total := read("MemTotal:"); total > 0 {

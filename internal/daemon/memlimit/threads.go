@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"kvd/internal/base/bounded"
 )
 
 // GOMAXPROCS is raised after busyPolls consecutive polls have found all processors for expensive
@@ -109,7 +111,7 @@ func RaiseTimerSlack() bool {
 
 // canSignalAllThreads reports whether RLIMIT_SIGPENDING leaves ample room for a signal to each thread.
 func canSignalAllThreads() bool {
-	status, _ := os.ReadFile("/proc/self/status") // The scan fails if a sandbox hides the file.
+	status, _ := bounded.ReadFile("/proc/self/status") // The scan fails if a sandbox hides the file.
 	_, rest, _ := bytes.Cut(status, []byte("\nThreads:"))
 	var threads, queued, limit uint64
 	_, err := fmt.Sscanf(string(rest), "%d\nSigQ: %d/%d", &threads, &queued, &limit)

@@ -12,6 +12,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/config"
 	"kvd/internal/replica/bootstrap"
 	"kvd/internal/storage/datadir"
@@ -104,7 +105,7 @@ func CheckMounted(dir string, c *config.Config, etc string) error {
 func declaredMounts(etc string) map[string]string {
 	mounts := map[string]string{}
 	fstab := filepath.Join(etc, "fstab")
-	text, _ := os.ReadFile(fstab) // A container may have none.
+	text, _ := bounded.ReadFile(fstab) // A container may have none.
 	for line := range strings.Lines(string(text)) {
 		if fields := strings.Fields(line); len(fields) > 1 && fields[0][0] != '#' && filepath.IsAbs(fields[1]) {
 			mounts[strings.ReplaceAll(fields[1], `\040`, " ")] = fstab
@@ -112,7 +113,7 @@ func declaredMounts(etc string) map[string]string {
 	}
 	units, _ := vfs.Glob(filepath.Join(etc, "systemd", "system", "*.mount")) // empty on error
 	for _, unit := range units {
-		text, _ = os.ReadFile(unit) // empty on error
+		text, _ = bounded.ReadFile(unit) // empty on error
 		for line := range strings.Lines(string(text)) {
 			if where, found := strings.CutPrefix(strings.TrimSpace(line), "Where="); found && filepath.IsAbs(where) {
 				mounts[where] = unit

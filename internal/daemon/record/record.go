@@ -15,6 +15,7 @@ import (
 	"path/filepath"
 	"time"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/config"
 	"kvd/internal/replica/bootstrap"
 	"kvd/internal/state/member"
@@ -171,7 +172,7 @@ func Forget(file string) error {
 // read returns the stored record, or an empty one if there is none or it cannot be read.
 func read(dir string) (record, error) {
 	path := filepath.Join(dir, fileName)
-	text, err := os.ReadFile(path)
+	text, err := bounded.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return record{}, nil
 	}

@@ -20,6 +20,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"golang.org/x/sys/unix"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/doctor"
 )
 
@@ -101,7 +102,7 @@ func systemFacts() []byte {
 		"/proc/sys/net/core/somaxconn", "/proc/sys/vm/swappiness", "/proc/sys/vm/overcommit_memory",
 		"/sys/kernel/mm/transparent_hugepage/enabled",
 	} {
-		if b, err := os.ReadFile(file); err == nil { // some kernels lack some of these files
+		if b, err := bounded.ReadFile(file); err == nil { // some kernels lack some of these files
 			fmt.Fprintf(&text, "\n%s:\n%s\n", file, bytes.TrimSpace(b))
 		}
 	}
@@ -221,7 +222,7 @@ func commandOutput(ctx context.Context, command string, args ...string) ([]byte,
 // fileFacts describes the file systems that members use and lists the files in dirs.
 func fileFacts(dirs []string) []byte {
 	var text bytes.Buffer
-	mounts, _ := os.ReadFile("/proc/self/mountinfo") // on error, mounts are reported as unknown
+	mounts, _ := bounded.ReadFile("/proc/self/mountinfo") // on error, mounts are reported as unknown
 	for _, dir := range append(dirs, "/var/lib/kvd", "/var/log/journal", ".") {
 		var fs unix.Statfs_t
 		if err := unix.Statfs(dir, &fs); err != nil {

@@ -17,6 +17,7 @@ import (
 	"strings"
 
 	"kvd/internal/base/atomicfile"
+	"kvd/internal/base/bounded"
 	"kvd/internal/storage/vfs"
 )
 
@@ -75,7 +76,7 @@ func (k *unsavedKey) save() error {
 // key loads the private key from the named file, or generates one if the file is missing or empty.
 // It also returns a certificate signing request for that key.
 func (d OutputDir) key(name, of string) (*unsavedKey, []byte, error) {
-	text, err := os.ReadFile(d.Path(name))
+	text, err := bounded.ReadFile(d.Path(name))
 	if errors.Is(err, fs.ErrNotExist) || err == nil && len(text) == 0 {
 		fresh, request, err := newClientKey(of)
 		return &unsavedKey{d, name, fresh}, request, err

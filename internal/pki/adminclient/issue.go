@@ -5,11 +5,11 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"os"
 	"os/exec"
 	"strings"
 	"time"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/pki/clientcert"
 )
 
@@ -41,7 +41,7 @@ func (c Client) signClient(csr []byte, user string, validity time.Duration, rene
 
 // HasRenewable reports whether the directory has a renewable certificate for a user.
 func (d OutputDir) HasRenewable(user string) bool {
-	text, err := os.ReadFile(d.Path(user + ".crt"))
+	text, err := bounded.ReadFile(d.Path(user + ".crt"))
 	return err == nil && clientcert.IsRenewablePEM(text)
 }
 

@@ -7,8 +7,9 @@ import (
 	"encoding/pem"
 	"errors"
 	"fmt"
-	"os"
 	"strings"
+
+	"kvd/internal/base/bounded"
 )
 
 // blocks returns the PEM blocks of a file. It tolerates a byte order mark, CRLF, indentation and surrounding text.
@@ -32,7 +33,7 @@ func isUTF16(text []byte) bool {
 
 // ReadCertificates returns the certificates in a PEM or DER file.
 func ReadCertificates(path string) (certs []*x509.Certificate, err error) {
-	text, err := os.ReadFile(path)
+	text, err := bounded.ReadFile(path)
 	if err != nil {
 		return nil, err
 	}
@@ -62,7 +63,7 @@ func ReadCertificates(path string) (certs []*x509.Certificate, err error) {
 // ReadKey returns the private key in a file. It reads the file only once, so the file may be a
 // pipe.
 func ReadKey(path string) (crypto.Signer, error) {
-	text, err := os.ReadFile(path)
+	text, err := bounded.ReadFile(path)
 	if err != nil {
 		return nil, err
 	}

@@ -6,7 +6,6 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
-	"os"
 	"strings"
 	"time"
 
@@ -14,6 +13,7 @@ import (
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/transport/httpproxy"
 )
 
@@ -63,14 +63,14 @@ func (d Discovery) secure() (*tls.Config, error) {
 	}
 	c := &tls.Config{MinVersion: tls.VersionTLS12, InsecureSkipVerify: d.InsecureSkipVerify} //nolint:gosec // the operator asked for it
 	if d.CertFile != "" || d.KeyFile != "" {
-		pair, err := tls.LoadX509KeyPair(d.CertFile, d.KeyFile)
+		pair, err := bounded.LoadKeyPair(d.CertFile, d.KeyFile)
 		if err != nil {
 			return nil, fmt.Errorf("discovery-cert: %w", err)
 		}
 		c.Certificates = []tls.Certificate{pair}
 	}
 	if d.CAFile != "" {
-		text, err := os.ReadFile(d.CAFile)
+		text, err := bounded.ReadFile(d.CAFile)
 		if err != nil {
 			return nil, fmt.Errorf("discovery-cacert: %w", err)
 		}

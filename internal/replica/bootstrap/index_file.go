@@ -11,6 +11,7 @@ import (
 	"syscall"
 	"time"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/threshold"
 	"kvd/internal/state/mvcc"
 	"kvd/internal/storage/store"
@@ -104,7 +105,7 @@ func removeIndex(p Paths) error {
 // takeSavedIndex deletes the saved index and returns its runs, or nil if it does not match the
 // database. stateAtStart is the database's fileState from before it was opened.
 func (m *Member) takeSavedIndex(stateAtStart []byte) [][]byte {
-	data, err := os.ReadFile(m.paths.Index)
+	data, err := bounded.ReadFileUpTo(m.paths.Index, m.Store.Size()) // An index is smaller than its database.
 	if errors.Is(err, os.ErrNotExist) {
 		return nil
 	}

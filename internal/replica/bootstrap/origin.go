@@ -4,10 +4,10 @@ import (
 	"cmp"
 	"encoding/json"
 	"fmt"
-	"os"
 	"path/filepath"
 
 	"kvd/internal/base/atomicfile"
+	"kvd/internal/base/bounded"
 	"kvd/internal/state/member"
 	"kvd/internal/state/mvcc"
 	"kvd/internal/storage/store"
@@ -162,7 +162,7 @@ func (p Paths) hasSeparateWAL() bool { return p.Log != p.defaultWAL() }
 func (p Paths) Origins(of wal.Identity) Origins {
 	read := func(path string) member.Position {
 		var row originJSON
-		text, err := os.ReadFile(path)
+		text, err := bounded.ReadFile(path)
 		if err != nil || json.Unmarshal(text, &row) != nil || row != newOriginJSON(of, row.Position) {
 			return member.Position{}
 		}

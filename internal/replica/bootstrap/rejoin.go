@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 
 	"kvd/internal/base/atomicfile"
+	"kvd/internal/base/bounded"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/datadir"
 )
@@ -94,7 +95,7 @@ func (r *Rejoin) seedsIn(report member.Report, own Seed) []Seed {
 // ReadRejoin reads the rejoin file. It returns nil if there is none.
 func ReadRejoin(dataDir string) (*Rejoin, error) {
 	path := filepath.Join(dataDir, RejoinFile)
-	text, err := os.ReadFile(path)
+	text, err := bounded.ReadFile(path)
 	if errors.Is(err, os.ErrNotExist) {
 		return nil, nil
 	}

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"kvd/internal/base/atomicfile"
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/clock"
 	"kvd/internal/doctor/notice"
 	"kvd/internal/state/member"
@@ -174,7 +175,7 @@ type copyMarker struct {
 }
 
 func readCopyMarker(path string) *copyMarker {
-	text, err := os.ReadFile(path)
+	text, err := bounded.ReadFile(path)
 	if errors.Is(err, os.ErrNotExist) {
 		return &copyMarker{path: path}
 	}

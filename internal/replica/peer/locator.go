@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"kvd/internal/base/atomicfile"
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/clock"
 	"kvd/internal/doctor/notice"
 	"kvd/internal/replica/peer/address"
@@ -297,7 +298,7 @@ func (l *Locator) setCloneStatus(status address.CloneStatus) {
 }
 
 func (l *Locator) read(name string, value any) error {
-	text, err := os.ReadFile(filepath.Join(l.Dir, name))
+	text, err := bounded.ReadFile(filepath.Join(l.Dir, name))
 	if err != nil {
 		return err
 	}

@@ -19,6 +19,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"kvd/internal/base/atomicfile"
+	"kvd/internal/base/bounded"
 )
 
 // Mode is the permission mode of all directories. It prevents other users from reading the data.
@@ -62,7 +63,7 @@ func within(path string, do func(Dir) error) error {
 }
 
 // Read returns the content of a file.
-func (d Dir) Read(name string) ([]byte, error) { return d.Root.ReadFile(name) }
+func (d Dir) Read(name string) ([]byte, error) { return bounded.ReadIn(d.Root, name) }
 
 // Write atomically replaces a file, and creates its parent directories if necessary.
 func (d Dir) Write(name string, data []byte) error {

@@ -11,6 +11,8 @@ import (
 	"syscall"
 
 	"golang.org/x/sys/unix"
+
+	"kvd/internal/base/bounded"
 )
 
 // ErrHeld indicates that another process is using the data directory.
@@ -71,7 +73,7 @@ func HolderOf(path string) string {
 		if len(f) < 6 || f[1] != "FLOCK" || !strings.HasSuffix(f[5], ":"+strconv.FormatUint(inode, 10)) {
 			continue
 		}
-		name, err := os.ReadFile(filepath.Join("/proc", f[4], "comm"))
+		name, err := bounded.ReadFile(filepath.Join("/proc", f[4], "comm"))
 		if err != nil {
 			return "process " + f[4]
 		}

@@ -9,6 +9,8 @@ import (
 	"strings"
 
 	"golang.org/x/sys/unix"
+
+	"kvd/internal/base/bounded"
 )
 
 // Move durably renames a file or directory within its parent directory. The new name must not
@@ -114,7 +116,7 @@ func MountPointOf(dir string) string {
 // mountRoots maps each mount point to the directory of its file system that is mounted there. The map
 // is empty without /proc.
 func mountRoots() map[string]string {
-	table, _ := os.ReadFile("/proc/self/mountinfo")
+	table, _ := bounded.ReadFile("/proc/self/mountinfo")
 	unescape := strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\134`, `\`)
 	roots := map[string]string{}
 	for line := range strings.Lines(string(table)) {

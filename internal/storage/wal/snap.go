@@ -13,6 +13,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/wire"
 	"kvd/internal/storage/vfs"
 )
@@ -54,7 +55,7 @@ func snapName(term, index uint64) string {
 // ReadSnap reads the .snap file in dir that belongs to a snapshot record.
 func ReadSnap(dir string, record Snapshot) (*raftpb.Snapshot, error) {
 	path := filepath.Join(dir, snapName(record.Term, record.Index))
-	content, err := os.ReadFile(path)
+	content, err := bounded.ReadFileUpTo(path, bounded.MessageBytes)
 	if err != nil {
 		return nil, err
 	}
@@ -67,7 +68,7 @@ func ReadSnap(dir string, record Snapshot) (*raftpb.Snapshot, error) {
 
 // CheckSnap returns an error if a .snap file is damaged.
 func CheckSnap(path string) error {
-	content, err := os.ReadFile(path)
+	content, err := bounded.ReadFileUpTo(path, bounded.MessageBytes)
 	if err != nil {
 		return err
 	}

@@ -13,6 +13,7 @@ import (
 	"strconv"
 	"strings"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/config"
 	"kvd/internal/systemd"
 )
@@ -76,7 +77,7 @@ func (s Service) CheckWith(ctx context.Context, dropIn string) (string, error) {
 	defer os.Remove(path) //nolint:errcheck // /run is emptied by the next boot
 
 	_, failed := Systemctl(ctx, "start", unit)
-	printed, _ := os.ReadFile(output) // The file is empty if the process did not start.
+	printed, _ := bounded.ReadFile(output) // The file is empty if the process did not start.
 	ctx = context.WithoutCancel(ctx)
 	if failed != nil {
 		defer Systemctl(ctx, "reset-failed", unit) //nolint:errcheck // it is only cosmetic
@@ -232,7 +233,7 @@ var ErrUnknownProcess = errors.New("the main process is hidden or is not kvd")
 // because systemd may pass no credentials to a reload command.
 func CheckReload(pid string) (c *config.Config, err error) {
 	read := func(name string) ([]string, error) {
-		data, err := os.ReadFile(filepath.Join("/proc", pid, name))
+		data, err := bounded.ReadFile(filepath.Join("/proc", pid, name))
 		return strings.Split(strings.TrimSuffix(string(data), "\x00"), "\x00"), err
 	}
 	args, argsErr := read("cmdline")
@@ -242,9 +243,9 @@ func CheckReload(pid string) (c *config.Config, err error) {
 	}
 	switch filepath.Base(args[0]) {
 	case "kvd":
-		c, err = config.Load(args[1:], environ, os.ReadFile)
+		c, err = config.Load(args[1:], environ, bounded.ReadConfig)
 	case "etcd":
-		c, err = config.LoadAsEtcd(args[1:], environ, os.ReadFile)
+		c, err = config.LoadAsEtcd(args[1:], environ, bounded.ReadConfig)
 	default:
 		return nil, ErrUnknownProcess
 	}

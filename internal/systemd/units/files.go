@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"kvd/internal/base/atomicfile"
+	"kvd/internal/base/bounded"
 	"kvd/internal/storage/vfs"
 	"kvd/internal/systemd"
 )
@@ -89,7 +90,7 @@ func (s Service) userOf(unit string) (name string) {
 // settings returns the settings in unit files, in order.
 func (s Service) settings(files ...string) (all []systemd.Setting) {
 	for _, file := range files {
-		text, _ := os.ReadFile(s.root + file) // systemd also ignores unreadable files.
+		text, _ := bounded.ReadFile(s.root + file) // systemd also ignores unreadable files.
 		all = append(all, systemd.ParseUnit(string(text))...)
 	}
 	return all
@@ -217,7 +218,7 @@ func outsideNetworkMount(dir, mounts string) string {
 // the drop-in that an earlier call wrote.
 func (s Service) AllowBackupDirs(ctx context.Context, dirs []string) error {
 	text := "# Written by \"kvd cluster recover\" for the backup of the restored cluster.\n[Service]\n"
-	mounts, _ := os.ReadFile(s.root + "/proc/self/mounts") // Without them, the directories themselves are named.
+	mounts, _ := bounded.ReadFile(s.root + "/proc/self/mounts") // Without them, the directories themselves are named.
 	for _, dir := range dirs {
 		dir = outsideNetworkMount(dir, string(mounts))
 		text += "ReadWritePaths=" + strconv.Quote("-"+strings.ReplaceAll(dir, "%", "%%")) + "\n"

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/config"
 	"kvd/internal/systemd"
 )
@@ -45,7 +46,7 @@ func generate(root, dir, binary string) error {
 // writeGroupDropIns gives restartGroup to the services that need it to connect to restartSocket.
 // systemd does not start a service with a missing group, so the unit files cannot name it.
 func (s Service) writeGroupDropIns(dir string) error {
-	groups, _ := os.ReadFile(s.root + "/etc/group") // A generator must not use NSS.
+	groups, _ := bounded.ReadFile(s.root + "/etc/group") // A generator must not use NSS.
 	if !strings.Contains("\n"+string(groups), "\n"+restartGroup+":") {
 		return nil
 	}
@@ -177,7 +178,7 @@ func (s Service) writeSocketDropIns(dir string) error {
 
 // loadFile reads the service's configuration file. kvd.service also runs without one.
 func (s Service) loadFile() (*config.Config, error) {
-	data, err := os.ReadFile(s.root + s.configFile())
+	data, err := bounded.ReadConfig(s.root + s.configFile())
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, err
 	}

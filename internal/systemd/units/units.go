@@ -18,6 +18,7 @@ import (
 	"strings"
 	"time"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/config"
 )
 
@@ -53,7 +54,7 @@ func ServiceOf(file string) (Service, bool) {
 
 // ownCgroups returns the content of /proc/self/cgroup, or "" if that is unreadable.
 func ownCgroups() string {
-	groups, _ := os.ReadFile("/proc/self/cgroup")
+	groups, _ := bounded.ReadFile("/proc/self/cgroup")
 	return string(groups)
 }
 

@@ -5,11 +5,12 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
-	"os"
 	"strings"
 	"unsafe"
 
 	"golang.org/x/sys/unix"
+
+	"kvd/internal/base/bounded"
 )
 
 // HostAddresses returns the addresses at which other hosts may be able to reach this one. It
@@ -78,7 +79,7 @@ func InterfaceAddresses() (map[string][]netip.Addr, error) {
 	for _, e := range entries {
 		add(unix.ByteSliceToString(e.label[:]), e.address.Addr[:])
 	}
-	table, _ := os.ReadFile("/proc/net/if_inet6") // It does not exist without IPv6.
+	table, _ := bounded.ReadFile("/proc/net/if_inet6") // It does not exist without IPv6.
 	for line := range strings.Lines(string(table)) {
 		var raw []byte
 		var unused, flags int

@@ -16,6 +16,7 @@ import (
 	"syscall"
 	"time"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/clock"
 )
 
@@ -48,7 +49,7 @@ var encryptedKey = regexp.MustCompile(`-----BEGIN ENCRYPTED PRIVATE KEY-----|Pro
 
 // readPEM reads a file and removes the byte order mark that some editors add.
 func readPEM(file string) ([]byte, error) {
-	text, err := os.ReadFile(file)
+	text, err := bounded.ReadFile(file)
 	return bytes.TrimPrefix(text, []byte("\ufeff")), err
 }
 
@@ -206,10 +207,13 @@ type revocations struct {
 	serials map[string]bool // keyed by the bytes of the serial number
 }
 
+// maxCRLBytes allows for the lists of large organizations, which reach tens of megabytes.
+const maxCRLBytes = 256 << 20
+
 // readRevocations loads a file that holds one DER-encoded CRL or any number of PEM-encoded CRLs.
 func (s *credentialSet) readRevocations(file string) (revocations, error) {
 	r := revocations{file: file, serials: map[string]bool{}}
-	text, err := os.ReadFile(file)
+	text, err := bounded.ReadFileUpTo(file, maxCRLBytes)
 	if err != nil {
 		return r, fmt.Errorf("certificate revocation list: %w", err)
 	}

@@ -4,7 +4,6 @@ import (
 	"crypto/ecdsa"
 	"crypto/elliptic"
 	"crypto/rand"
-	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"encoding/pem"
@@ -20,6 +19,7 @@ import (
 	"time"
 
 	"kvd/internal/base/atomicfile"
+	"kvd/internal/base/bounded"
 )
 
 // SelfSigned describes a self-signed certificate. It enables encryption, but it authenticates the
@@ -36,7 +36,7 @@ type SelfSigned struct {
 // names other hosts or has expired, because clients may have a copy of it.
 func SelfSign(dir string, urls []url.URL, years uint) (SelfSigned, error) {
 	s := SelfSigned{CertFile: filepath.Join(dir, "cert.pem"), KeyFile: filepath.Join(dir, "key.pem")}
-	pair, err := tls.LoadX509KeyPair(s.CertFile, s.KeyFile)
+	pair, err := bounded.LoadKeyPair(s.CertFile, s.KeyFile)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 	case err != nil:

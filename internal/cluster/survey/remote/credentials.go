@@ -2,12 +2,12 @@ package remote
 
 import (
 	"cmp"
-	"crypto/tls"
 	"crypto/x509"
 	"path/filepath"
 	"slices"
 	"strings"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/config"
 )
@@ -64,7 +64,7 @@ func clientCertificate(c *config.Config, target Target) keyPair {
 	}
 	var unreadable keyPair
 	for _, pair := range candidates {
-		loaded, err := tls.LoadX509KeyPair(pair.cert, pair.key)
+		loaded, err := bounded.LoadKeyPair(pair.cert, pair.key)
 		if err == nil && allowsClientAuth(loaded.Leaf) {
 			return pair
 		}
