@@ -15,6 +15,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/base/bounded"
+	"kvd/internal/base/shell"
 	"kvd/internal/base/terminal"
 	"kvd/internal/pki/adminclient"
 	"kvd/internal/pki/parentca"
@@ -343,7 +344,7 @@ func describeWait(r adminclient.Rotation) string {
 	if len(r.Users) > 0 {
 		text += "\n\nReissue them, with the --dir that each application uses:\n"
 		for _, user := range r.Users {
-			text += "\n  kvctl client-certificate " + escaped(user)
+			text += "\n  kvctl client-certificate " + shell.Quote(user)
 		}
 		text += "\n\nRepeat each certificate's other flags too, such as --renewable and --ttl."
 		text += "\n\nIf a user is deleted or no longer needed, run instead: kvctl cluster revoke USER"

@@ -12,6 +12,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/base/shell"
 	"kvd/internal/base/terminal/progress"
 	"kvd/internal/client/loadtest"
 )
@@ -81,7 +82,8 @@ clients      50      200        500        1000
 func (o *checkOptions) checkPrefixEmpty(ctx context.Context, c *clientv3.Client) error {
 	resp, err := c.Get(ctx, o.prefix, clientv3.WithPrefix(), clientv3.WithLimit(1), clientv3.WithKeysOnly())
 	if err == nil && len(resp.Kvs) > 0 {
-		return cli.Failf(cli.ExitInvalidInput, "prefix %q has keys. Delete with 'kvctl del --prefix %[1]s' first", o.prefix)
+		return cli.Failf(cli.ExitInvalidInput, "prefix %q has keys. Delete with 'kvctl del --prefix %s' first",
+			o.prefix, shell.Quote(o.prefix))
 	}
 	return err
 }
@@ -92,7 +94,7 @@ func deleteCheckKeys(s *session, c *clientv3.Client, o *checkOptions) error {
 	defer cancel()
 	resp, err := c.Delete(ctx, o.prefix, clientv3.WithPrefix())
 	if err != nil {
-		return fmt.Errorf("cleanup failed during key deletion; retry with \"kvctl del --prefix %s\": %w", o.prefix, err)
+		return fmt.Errorf("cleanup failed during key deletion; retry with \"kvctl del --prefix %s\": %w", shell.Quote(o.prefix), err)
 	}
 	if o.compact {
 		if err := s.printLine("Compacting with revision %d", resp.Header.GetRevision()); err != nil {

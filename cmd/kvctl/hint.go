@@ -18,8 +18,8 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"kvd/cmd/internal/cli"
 	"kvd/internal/base/prose"
+	"kvd/internal/base/shell"
 	"kvd/internal/client/apiclient"
 )
 
@@ -232,12 +232,12 @@ func connectionWordsOf(fs *pflag.FlagSet, getenv func(string) string) (w connect
 		if name == "user" {
 			value, _, _ = strings.Cut(value, ":")
 		}
-		w.flags = append(w.flags, "--"+name+"="+cli.Quote(value))
+		w.flags = append(w.flags, "--"+name+"="+shell.Quote(value))
 	}
 	for _, name := range clusterFlags {
 		for _, prefix := range envPrefixes {
 			if value := getenv(envName(prefix, name)); value != "" {
-				w.variables = append(w.variables, envName(prefix, name)+"="+cli.Quote(value))
+				w.variables = append(w.variables, envName(prefix, name)+"="+shell.Quote(value))
 				break
 			}
 		}

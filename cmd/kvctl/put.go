@@ -16,6 +16,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/base/bounded"
+	"kvd/internal/base/shell"
 )
 
 var errPutArgs = errors.New("put command needs 1 argument and input from stdin or 2 arguments")
@@ -49,7 +50,7 @@ func (o *putOptions) request(args []string, in io.Reader, limit int64) (key, val
 		return "", "", nil, &cli.Error{
 			Code: cli.ExitBadArgs,
 			Err:  fmt.Errorf("put takes a key and a value, but got %d arguments; quote a value that contains spaces", len(args)),
-			Hint: "to pass the value as one argument, write " + cli.Quote(strings.Join(args[1:], " ")),
+			Hint: "to pass the value as one argument, write " + shell.Quote(strings.Join(args[1:], " ")),
 		}
 	case o.ignoreValue:
 		opts = append(opts, clientv3.WithIgnoreValue())

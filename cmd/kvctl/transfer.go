@@ -14,6 +14,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/base/prose"
+	"kvd/internal/base/shell"
 	"kvd/internal/base/terminal"
 	"kvd/internal/base/terminal/progress"
 	"kvd/internal/client/browse"
@@ -278,7 +279,7 @@ func runDiff(p *program, cmd *cobra.Command, args []string, o *diffOptions, visi
 		}
 		name, isFile := strings.CutPrefix(arg, "file:")
 		if info, err := os.Stat(arg); !isFile && err == nil && !info.IsDir() {
-			return fmt.Errorf("%q could be a file or a prefix; write file:%[2]s or prefix:%[2]s", arg, cli.Quote(arg))
+			return fmt.Errorf("%q could be a file or a prefix; write file:%[2]s or prefix:%[2]s", arg, shell.Quote(arg))
 		}
 		if !isFile {
 			side.Prefix = strings.TrimPrefix(arg, "prefix:")
@@ -340,7 +341,7 @@ func (p *program) checkEmptySides(args []string, sides [2]keys.Side) error {
 			}
 		} else if areDifferentPrefixes && mayBeFileName {
 			return fmt.Errorf("nothing to compare: %q is neither a file nor the prefix of any key; "+
-				"write file:PATH for a file, or prefix:%s for an empty prefix", args[i], cli.Quote(args[i]))
+				"write file:PATH for a file, or prefix:%s for an empty prefix", args[i], shell.Quote(args[i]))
 		}
 	}
 	p.printHint("the sides are equal because neither has any key")
@@ -396,7 +397,7 @@ func unsavedHint(key string, unsaved *keys.UnsavedError) string {
 		last = []string{"--", key}
 	}
 	return fmt.Sprintf(`see the changes with "kvctl history --diff %s", save with "%s %[1]s", and then delete the file`,
-		cli.Quote(last...), cli.Quote(put...))
+		shell.Quote(last...), shell.Quote(put...))
 }
 
 // runEditor opens a file in the user's editor.

@@ -13,6 +13,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/base/bounded"
+	"kvd/internal/base/shell"
 	"kvd/internal/base/terminal"
 	"kvd/internal/client/apiclient"
 )
@@ -185,7 +186,7 @@ func runUserDelete(p *program, cmd *cobra.Command, user string) error {
 	})
 	if err == nil {
 		p.printHint("any client certificates of this user remain valid; with the built-in CA, run on a signer: " +
-			"sudo kvctl cluster revoke " + cli.Quote(user))
+			"sudo kvctl cluster revoke " + shell.Quote(user))
 	}
 	return err
 }

@@ -20,6 +20,8 @@ import (
 	"kvd/internal/backup/restore"
 	"kvd/internal/backup/restore/putback"
 	"kvd/internal/backup/target"
+	"kvd/internal/base/terminal"
+	"kvd/internal/client/browse"
 	"kvd/internal/daemon"
 	"kvd/internal/replica/bootstrap"
 	"kvd/internal/storage/offline"
@@ -251,7 +253,11 @@ func (r *previewResult) rows(short bool) (header []string, rows [][]string) {
 		shown = shown[:maxPrefixes]
 	}
 	for _, s := range shown {
-		add(s, cmp.Or(s.Prefix, "(no prefix)"))
+		name := browse.Escape(s.Prefix)
+		if !short { // Scripts get the prefix as it is, unless it could break the lines.
+			name = terminal.EscapeControls(s.Prefix, "\t")
+		}
+		add(s, cmp.Or(name, "(no prefix)"))
 	}
 	add(&r.Total, "all")
 	return header, rows

@@ -8,6 +8,7 @@ import (
 
 	"github.com/BurntSushi/toml"
 
+	"kvd/internal/base/shell"
 	"kvd/internal/base/textfile"
 	"kvd/internal/config/etcdconfig"
 )
@@ -27,7 +28,7 @@ func (l *loader) parseFile(name string, data []byte) {
 	}
 	if line := etcdconfig.FirstVariable(data); line > 0 {
 		l.rejectFile(atFile(name, position{line, 1}).newError("",
-			"this file contains etcd environment variables", "convert it with: kvd import-config --environment-file "+name))
+			"this file contains etcd environment variables", "convert it with: kvd import-config --environment-file "+shell.Quote(name)))
 		return
 	}
 	if at, found := findDeepNesting(data); found {

@@ -4,17 +4,16 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"net"
 	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
 	"kvd/internal/api"
+	"kvd/internal/base/shell"
 	"kvd/internal/client/browse"
 	"kvd/internal/doctor"
 )
@@ -118,7 +117,7 @@ func (s *Server) showPreview(ctx context.Context, v api.UIUser, q previewRequest
 		return resp, &userError{
 			status:  http.StatusUnprocessableEntity,
 			Problem: "Preview failed: " + browse.EscapeLines(err.Error()),
-			Command: shellLine("kvd", append(restore, "--preview")...),
+			Command: "kvd " + shell.Quote(append(restore, "--preview")...),
 		}
 	}
 	slices.SortStableFunc(resp.Prefixes, func(x, y prefixSummary) int {
@@ -129,7 +128,7 @@ func (s *Server) showPreview(ctx context.Context, v api.UIUser, q previewRequest
 	for i, summary := range resp.Prefixes {
 		resp.Prefixes[i].Prefix = browse.Escape(summary.Prefix)
 	}
-	command := shellLine("kvd", append(restore, "--at="+resp.Moment)...)
+	command := "kvd " + shell.Quote(append(restore, "--at="+resp.Moment)...)
 	resp.Restore = command + " --data-dir=DIRECTORY"
 	resp.PutBack = command + " --prefix=PREFIX --into=URL"
 	return resp, nil
@@ -157,16 +156,4 @@ func (s *Server) preview(ctx context.Context, v api.UIUser, args []string) (_ []
 	defer cancel()
 	serving.Go(func() { v.Serve(ctx, l) }) //nolint:errcheck // the child process reports the connection error
 	return s.d.Backup.Run(ctx, append(args, "--endpoints=unix://"+socket)...)
-}
-
-// shellLine formats a command, quoted for a shell.
-func shellLine(command string, args ...string) string {
-	line := command
-	for _, arg := range args {
-		if strings.Trim(arg, "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_-=/:.,+@") != "" {
-			arg = fmt.Sprintf("'%s'", strings.ReplaceAll(arg, "'", `'\''`))
-		}
-		line += " " + arg
-	}
-	return line
 }

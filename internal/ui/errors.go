@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/base/shell"
 	"kvd/internal/client/browse"
 	"kvd/internal/state/mvcc"
 )
@@ -31,7 +32,7 @@ func (e *userError) about(key browse.Key) *userError {
 	text := string(key)
 	printable := browse.EscapeLines(text) == text && !strings.ContainsAny(text, "\n\t")
 	if printable && !strings.HasPrefix(text, "-") {
-		named.Command = strings.Replace(e.Command, " KEY", shellLine("", text), 1)
+		named.Command = strings.Replace(e.Command, " KEY", " "+shell.Quote(text), 1)
 	}
 	return &named
 }

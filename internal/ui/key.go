@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/api"
+	"kvd/internal/base/shell"
 	"kvd/internal/client/browse"
 	"kvd/internal/state/lease"
 	"kvd/internal/state/mvcc"
@@ -156,7 +157,7 @@ func (s *Server) withBackupCommand(err error, v api.UIUser, key browse.Key, revi
 		failure.Command = strings.Replace(failure.Command, "REVISION", strconv.FormatInt(revision, 10), 1)
 	}
 	if targets := s.d.Backup.Targets; len(targets) > 0 && v.Admin() {
-		failure.Command = strings.Replace(failure.Command, " TARGET", shellLine("", targets[0]), 1)
+		failure.Command = strings.Replace(failure.Command, " TARGET", " "+shell.Quote(targets[0]), 1)
 	}
 	return failure.about(key)
 }

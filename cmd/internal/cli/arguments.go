@@ -8,7 +8,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"kvd/internal/base/terminal"
+	"kvd/internal/base/shell"
 	"kvd/internal/base/userpath"
 )
 
@@ -63,7 +63,7 @@ func CheckArguments(cmd *cobra.Command, args []string) error {
 	case extra == "true" || extra == "false":
 		e.Hint = "a boolean flag takes its value as --flag=" + extra
 	case len(names) == 0 && strings.Contains(extra, ":") && cmd.Flags().Lookup("endpoints") != nil:
-		e.Hint = "specify members with a flag: " + cmd.CommandPath() + " " + Quote("--endpoints="+strings.Join(args, ","))
+		e.Hint = "specify members with a flag: " + cmd.CommandPath() + " " + shell.Quote("--endpoints="+strings.Join(args, ","))
 	}
 	return e
 }
@@ -103,18 +103,4 @@ func CheckPaths(cmd *cobra.Command, args []string, getenv func(string) string) (
 		}
 	}
 	return err
-}
-
-// Quote joins words into a command line, quoting them so that a shell splits it into the same
-// words.
-func Quote(words ...string) string {
-	quoted := slices.Clone(words)
-	for i, word := range words {
-		if escaped := terminal.EscapeControls(word, "\n\t"); escaped != word { // A terminal would not show the word as it is.
-			quoted[i] = "$'" + terminal.EscapeControls(strings.NewReplacer(`\`, `\\`, "'", `\'`).Replace(word), "") + "'"
-		} else if word == "" || strings.ContainsAny(word, " \t\n!\"#$&'()*;<>?[\\]^`{|}~") {
-			quoted[i] = "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"
-		}
-	}
-	return strings.Join(quoted, " ")
 }

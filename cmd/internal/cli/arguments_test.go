@@ -2,8 +2,6 @@ package cli
 
 import (
 	"fmt"
-	"os/exec"
-	"strings"
 	"testing"
 
 	"github.com/spf13/cobra"
@@ -25,13 +23,5 @@ func TestParametersAreParsedFromTheSynopsis(t *testing.T) {
 		if got := fmt.Sprintf("%q %t", names, variadic); got != c.want {
 			t.Errorf("%s: %s, want %s", c.use, got, c.want)
 		}
-	}
-}
-
-func TestQuotedWordsSurviveTheShell(t *testing.T) {
-	words := []string{"plain", "--flag=a,b:1", "", "two words", "it's", `"\`, "$HOME", "~/x", "*", "a;b", "#"}
-	out, err := exec.CommandContext(t.Context(), "sh", "-c", `printf '%s\n' `+Quote(words...)).Output()
-	if want := strings.Join(words, "\n") + "\n"; err != nil || string(out) != want {
-		t.Errorf("%q (%v), want %q", out, err, want)
 	}
 }

@@ -9,6 +9,8 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"kvd/internal/base/shell"
 )
 
 // unknownCommand returns an error if args name an unknown subcommand of a group, as in "snapshot
@@ -64,7 +66,7 @@ func misplacedFlag(root *cobra.Command, args []string) (cmd *cobra.Command, err 
 	}
 	return cmd, &Error{
 		Code: ExitError, Err: fmt.Errorf("%s is a flag of %q, and must come after the command", early, cmd.CommandPath()),
-		Hint: cmd.CommandPath() + " " + Quote(slices.Concat(flags, args)...),
+		Hint: cmd.CommandPath() + " " + shell.Quote(slices.Concat(flags, args)...),
 	}
 }
 
@@ -114,7 +116,7 @@ func flagHint(cmd *cobra.Command, args []string) string {
 			i = len(args)
 		case f == nil && len(arg) > 2 && arg[0] == '-' && lookupFlag(cmd, "-"+arg) != nil:
 			corrected := slices.Concat(args[:i], []string{"-" + arg}, args[i+1:])
-			return "that flag needs two dashes: " + cmd.Root().Name() + " " + Quote(corrected...)
+			return "that flag needs two dashes: " + cmd.Root().Name() + " " + shell.Quote(corrected...)
 		case f != nil && takesValue(f, arg) && i+1 < len(args):
 			before = append(before, arg, args[i+1])
 			i++
@@ -128,7 +130,7 @@ func flagHint(cmd *cobra.Command, args []string) string {
 		return ""
 	}
 	corrected := slices.Concat(before, []string{"--"}, after)
-	return "an argument that begins with a dash must come after --: " + cmd.Root().Name() + " " + Quote(corrected...)
+	return "an argument that begins with a dash must come after --: " + cmd.Root().Name() + " " + shell.Quote(corrected...)
 }
 
 // looksLikeValue reports whether word begins with a dash but cannot be a flag, such as -5 or the

@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+
+	"kvd/internal/base/shell"
 )
 
 // OwnCommands returns the commands that only the given binary, kvd or kvctl, has. For a group that
@@ -44,7 +46,7 @@ func Redirect(program string, args []string, terminal bool) string {
 		}
 		line := command
 		if terminal {
-			line = Quote(args...)
+			line = shell.Quote(args...)
 		} else if len(args) > len(name) {
 			line += " …"
 		}

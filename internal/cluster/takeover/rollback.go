@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"kvd/internal/base/clock"
+	"kvd/internal/base/shell"
 	"kvd/internal/cluster/procedure"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/vfs"
@@ -92,12 +93,12 @@ func (c command) startEtcdWithoutQuorum(ctx context.Context, r *record) error {
 	case errors.Is(err, errNotReady):
 		c.Printf("etcd is running but not ready yet. It needs a quorum of members, so continue on the other hosts.")
 	case errors.Is(err, syscall.EXDEV): // Before kvd is held, a socket or a reboot could start it without its data.
-		paths := filepath.Join(r.DataDir, memberDir)
+		paths := shell.Quote(filepath.Join(r.DataDir, memberDir))
 		if fixtures := filepath.Join(r.DataDir, fixturesDir); vfs.Exists(fixtures) {
-			paths = fixtures + " " + paths
+			paths = shell.Quote(fixtures) + " " + paths
 		}
 		return fmt.Errorf(`the member stays down until its data is on etcd's mount; run "mv %s %s/", and then the command again`,
-			paths, r.EtcdDataDir)
+			paths, shell.Quote(r.EtcdDataDir))
 	case err != nil:
 		return fmt.Errorf("%w\nthe member is down; remove the cause, then run \"kvd takeover --rollback\" or \"kvd takeover\"", err)
 	case !r.Offline:

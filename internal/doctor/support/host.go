@@ -21,6 +21,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"kvd/internal/base/bounded"
+	"kvd/internal/base/shell"
 	"kvd/internal/doctor"
 )
 
@@ -156,7 +157,7 @@ func PendingRecoveries(ctx context.Context, o *Options) (findings []doctor.Findi
 				Severity: doctor.Warning, Check: "recovery",
 				Found: fmt.Sprintf("a recovery has been pending on this host since %s; when the member starts, "+
 					"it may remove all other members", request.ModTime().Format(time.RFC3339)),
-				Remedy: "To finish it, run `kvd cluster recover` again. To cancel it, run `rm " + path + "`.",
+				Remedy: "To finish it, run `kvd cluster recover` again. To cancel it, run `rm " + shell.Quote(path) + "`.",
 			})
 		}
 	}

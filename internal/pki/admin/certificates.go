@@ -13,6 +13,7 @@ import (
 	"slices"
 	"time"
 
+	"kvd/internal/base/shell"
 	"kvd/internal/pki"
 	"kvd/internal/state/member"
 	"kvd/internal/transport/listen"
@@ -223,7 +224,7 @@ func (s *Server) signMember(r *http.Request, ca *pki.CA) (any, error) {
 	if at < 0 {
 		return nil, fmt.Errorf("the cluster has no member %s at %s; "+
 			"add it first (kvctl member add %[1]s --peer-urls=https://%[3]s)",
-			body.Name, body.Host, net.JoinHostPort(body.Host, "2380"))
+			shell.Quote(body.Name), body.Host, net.JoinHostPort(body.Host, "2380"))
 	}
 	if body.Name == "" || body.Host == "" {
 		return nil, errors.New("a member certificate requires a name and a host")

@@ -10,6 +10,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"kvd/internal/base/clock"
+	"kvd/internal/base/shell"
 	"kvd/internal/pki"
 	"kvd/internal/pki/clientcert"
 	"kvd/internal/systemd"
@@ -71,7 +72,7 @@ func (s *Server) warn(ctx context.Context, now time.Time, members int) {
 		default:
 			message = "the certificate of user %s expires soon; renew it (kvctl client-certificate %[1]s)"
 		}
-		log.LogAttrs(ctx, slog.LevelWarn, fmt.Sprintf(message, e.User)+", or revoke it if it is no longer needed",
+		log.LogAttrs(ctx, slog.LevelWarn, fmt.Sprintf(message, shell.Quote(e.User))+", or revoke it if it is no longer needed",
 			systemd.Message(systemd.MessageExpires), slog.String("serial", string(e.Serial)),
 			slog.Time("not-after", e.NotAfter), slog.Int("days-left", int(e.NotAfter.Sub(now)/(24*time.Hour))))
 	}

@@ -11,6 +11,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
+	"kvd/internal/base/shell"
 	"kvd/internal/replica/bootstrap"
 	"kvd/internal/state"
 	"kvd/internal/state/auth"
@@ -195,7 +196,7 @@ func (c *checker) checkUsers(r store.Reader) {
 		for _, role := range user.Roles {
 			root = root || role == "root"
 			if !roles[role] && role != "root" {
-				c.add(SeverityWarning, c.bucket(store.AuthUsers), fmt.Sprintf("kvctl user revoke-role %s %s", key, role),
+				c.add(SeverityWarning, c.bucket(store.AuthUsers), "kvctl user revoke-role "+shell.Quote(string(key), role),
 					"user %q has the role %q, which does not exist", key, role)
 			}
 		}
