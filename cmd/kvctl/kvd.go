@@ -17,7 +17,11 @@ import (
 
 // runKvd runs the kvd binary, which implements all operations on files.
 func (p *program) runKvd(ctx context.Context, in io.Reader, out io.Writer, args ...string) error {
-	kvd, err := subprocess.FindKvd()
+	find := subprocess.FindKvd
+	if args[0] == "snapshot" || args[0] == "defrag" {
+		find = subprocess.FindKvdOrEtcdutl
+	}
+	kvd, err := find()
 	if err != nil {
 		return cli.Failf(cli.ExitError, "this command requires the kvd binary, which is not in kvctl's directory or in PATH: %w", err)
 	}

@@ -39,6 +39,19 @@ func TestLegacyFileCommandsAreDelegatedToKvd(t *testing.T) {
 	}
 }
 
+func TestLegacyFileCommandsFallBackToEtcdutlUnlessItIsEtcdctl(t *testing.T) {
+	for program, want := range map[string]int{"etcdutl": 3, "etcdctl": 1} {
+		dir := writeFakeKvd(t, `[ "$1" = version ] || exit 3; echo `+program+` version: 3.7.5`)
+		testkit.Must(t, os.Rename(filepath.Join(dir, "kvd"), filepath.Join(dir, "etcdutl")))
+		t.Setenv("PATH", dir)
+		for _, line := range []string{"snapshot status s.db", "snapshot restore s.db", "defrag --data-dir d"} {
+			if r := runWith(nil, "", strings.Fields(line)); r.code != want {
+				t.Errorf("%s, with %s as etcdutl: %+v", line, program, r)
+			}
+		}
+	}
+}
+
 // A restore takes as much space as the database, so its partial output must be removed when it is
 // interrupted.
 func TestInterruptLetsKvdCleanUp(t *testing.T) {

@@ -3,6 +3,7 @@
 package subprocess
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"io"
@@ -66,14 +67,33 @@ func (r Runner) RunEditor(editor, file string) error {
 
 // FindKvd returns the path of the kvd binary. It looks in kvctl's own directory first and then in
 // PATH.
-func FindKvd() (string, error) {
+func FindKvd() (string, error) { return find("kvd") }
+
+// FindKvdOrEtcdutl is like FindKvd, but falls back to etcdutl, for a host that has copied only etcd's
+// tools out of the image.
+func FindKvdOrEtcdutl() (string, error) {
+	kvd, noKvd := FindKvd()
+	if noKvd == nil {
+		return kvd, nil
+	}
+	if etcdutl, err := find("etcdutl"); err == nil {
+		// An etcdutl that only wraps etcdctl would start this program again, without end.
+		version, _ := exec.Command(etcdutl, "version").Output()
+		if bytes.HasPrefix(version, []byte("etcdutl version")) {
+			return etcdutl, nil
+		}
+	}
+	return "", noKvd
+}
+
+func find(program string) (string, error) {
 	if self, err := os.Executable(); err == nil {
-		beside := filepath.Join(filepath.Dir(self), "kvd")
+		beside := filepath.Join(filepath.Dir(self), program)
 		if _, err := exec.LookPath(beside); err == nil {
 			return beside, nil
 		}
 	}
-	return exec.LookPath("kvd")
+	return exec.LookPath(program)
 }
 
 // RunKvd runs the kvd binary at path. When ctx is canceled, kvd receives SIGTERM and removes its
