@@ -75,7 +75,7 @@ func (r release) newImage(arch string) (image, error) {
 func (r release) config() oci.ImageConfig {
 	return oci.ImageConfig{
 		Cmd:          []string{binDir + "/etcd"},
-		Env:          []string{"PATH=" + binDir},
+		Env:          []string{"PATH=" + binDir + ":/usr/local/sbin:/usr/sbin:/usr/bin:/sbin:/bin"},
 		WorkingDir:   workDir,
 		ExposedPorts: map[string]struct{}{"2379/tcp": {}, "2380/tcp": {}},
 		Labels: map[string]string{

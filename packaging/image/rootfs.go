@@ -21,6 +21,19 @@ const (
 	workDir = "/var/lib/etcd"
 )
 
+// users lets a container's settings name its user. An engine also looks up a numeric user here, so each
+// has the group and the home that Docker gives an unlisted user: 0 and /. Podman gives it another home, so
+// the examples' user 65532 stays unlisted. The comment field is credential.imageUserComment.
+const users = `root:x:0:0:kvd image:/:/sbin/nologin
+nobody:x:65534:0:kvd image:/:/sbin/nologin
+`
+
+// groups lists no members, because an engine would give them a supplementary group.
+const groups = `root:x:0:
+nobody:x:65534:
+nogroup:x:65534:
+`
+
 // entry is a member of a tar archive. It belongs to root.
 type entry struct {
 	header tar.Header
@@ -35,8 +48,10 @@ func directory(name string, mode int64) entry {
 	return entry{header: tar.Header{Typeflag: tar.TypeDir, Name: name + "/", Mode: mode}}
 }
 
-func symlink(name, target string) entry {
-	return entry{header: tar.Header{Typeflag: tar.TypeSymlink, Name: name, Mode: 0o777, Linkname: target}}
+// alias returns a hard link to a program that precedes it in the archive. A symbolic link would dangle
+// once "docker cp" has copied it out.
+func alias(name, program string) entry {
+	return entry{header: tar.Header{Typeflag: tar.TypeLink, Name: binDir + "/" + name, Mode: 0o755, Linkname: binDir[1:] + "/" + program}}
 }
 
 // rootFS returns the files of the image for an architecture.
@@ -46,9 +61,8 @@ func (r release) rootFS(arch string) ([]entry, error) {
 		directory(workDir, 0o1777),
 		directory("/tmp", 0o1777),
 		file("/etc/ssl/certs/ca-certificates.crt", 0o644, rootCertificates()),
-		symlink(binDir+"/etcd", "kvd"),
-		symlink(binDir+"/etcdctl", "kvctl"),
-		symlink(binDir+"/etcdutl", "kvd"),
+		file("/etc/passwd", 0o644, []byte(users)),
+		file("/etc/group", 0o644, []byte(groups)),
 	}
 	for _, program := range []string{"kvd", "kvctl"} {
 		binary, err := os.ReadFile(filepath.Join(r.dist, arch, program))
@@ -60,6 +74,7 @@ func (r release) rootFS(arch string) ([]entry, error) {
 		}
 		entries = append(entries, file(binDir+"/"+program, 0o755, binary))
 	}
+	entries = append(entries, alias("etcd", "kvd"), alias("etcdctl", "kvctl"), alias("etcdutl", "kvd"))
 	for _, license := range []string{"LICENSE", filepath.Join(r.dist, "made", "THIRD-PARTY.gz")} {
 		text, err := os.ReadFile(license)
 		if err != nil {

@@ -17,6 +17,11 @@ const overflowUID = 65534
 // otherUsers is the table entry that matches every system user that is not listed.
 const otherUsers = "*"
 
+// imageUserComment marks the entries in the container image's /etc/passwd. They serve only the container
+// engine, and match no name in the table. Most containers run as root, so the default root=root would
+// make an administrator of every application that shares the socket.
+const imageUserComment = "kvd image"
+
 // SystemUsers maps the Unix users of this host to users of the cluster.
 type SystemUsers struct {
 	table  []systemUser
@@ -75,6 +80,9 @@ func (s *SystemUsers) uidOf(name string) (uint32, error) {
 	found, err := s.lookup(name)
 	if err != nil {
 		return 0, err
+	}
+	if found.Name == imageUserComment {
+		return 0, user.UnknownUserError(name)
 	}
 	n, err := strconv.ParseUint(found.Uid, 10, 32)
 	return uint32(n), err
