@@ -102,7 +102,8 @@ func (m *memberRole) connect() (err error) {
 	}
 	m.registerMetrics()
 	registerSettings(m.registry, m.config)
-	m.info.live.Store(&liveMember{m.replica, m.api, &m.space.disks, m.transport, m.restarts, m.hub})
+	settings := warnAboutBitnamiDefaults(m.config, m.logger)
+	m.info.live.Store(&liveMember{m.replica, m.api, &m.space.disks, m.transport, m.restarts, m.hub, settings})
 	m.in.Logger.Describe(m.describe)
 	return nil
 }

@@ -139,6 +139,7 @@ type liveMember struct {
 	transport *peer.Transport
 	restarts  *restart.Coordinator
 	hub       *watch.Hub
+	settings  symptom.List // found at startup
 }
 
 // httpMember returns the callbacks through which the HTTP API reads the member's state.
@@ -197,7 +198,7 @@ func (i *memberInfo) warnings() symptom.List {
 		return nil
 	}
 	return symptom.Merge(live.disks.symptoms(), live.transport.Symptoms(), live.restarts.Symptoms(), i.monitor.symptoms(),
-		watchSymptoms(live.hub))
+		watchSymptoms(live.hub), live.settings)
 }
 
 // maxCatchUp is how long a watcher may stay unsynced before the member reports it.

@@ -9,9 +9,11 @@ import (
 	"strings"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/doctor/symptom"
 )
 
-// This file checks that all members have the same member list and the same cluster-wide settings.
+// This file checks the members' settings, and that all members have the same member list.
 
 // memberLists returns the member list of each voter that serves linearizable reads, and "" for
 // other members. If the lists differ, it reads them again. If they changed between the two reads, a
@@ -92,6 +94,18 @@ func (e *examination) checkSettings(r *report) {
 	if unreported >= 0 && custom {
 		r.add(Note, "max-learners is not the default, and "+e.up()[unreported].Label()+" does not report its value",
 			"make sure that member has the same value; etcd, and kvd up to 1.8, exit when a new learner exceeds their own limit")
+	}
+}
+
+// checkImageDefaults reports containers whose settings rely on the defaults of another image.
+func (e *examination) checkImageDefaults(r *report) {
+	for _, m := range e.Members {
+		for _, s := range m.Symptoms() {
+			if s.Kind == symptom.VolumeUnused || s.Kind == symptom.LoopbackOnly {
+				found, remedy, _ := strings.Cut(s.Text, "; ")
+				r.add(Warning, m.Label()+": "+found, remedy).about(m)
+			}
+		}
 	}
 }
 

@@ -162,6 +162,7 @@ func (e *examination) diagnose() (all []Finding) {
 		{"versions", e.checkHeldVersion},
 		{"membership", e.checkMemberLists},
 		{"settings", e.checkSettings},
+		{"settings", e.checkImageDefaults},
 		{"restarts", e.checkRestarts},
 		{"alarms", e.checkAlarms},
 		{"space", e.checkSpace},

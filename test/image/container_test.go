@@ -111,7 +111,7 @@ func bind(source, destination, mode string) mount {
 	return mount{source, destination, "bind", []string{"rbind", mode}}
 }
 
-// pod describes a container. Its root file system is read-only, and it has no capabilities.
+// pod describes a container. It has no capabilities.
 type pod struct {
 	image   image
 	network string // the name of a network namespace
@@ -119,6 +119,8 @@ type pod struct {
 	command []string // if empty, the image's
 	env     []string
 	mounts  []mount
+
+	writable bool // whether the root file system is
 }
 
 // container is a running pod.
@@ -178,7 +180,7 @@ func (p pod) spec() map[string]any {
 	}
 	return map[string]any{
 		"ociVersion": "1.0.2",
-		"root":       map[string]any{"path": p.image.rootFS, "readonly": true},
+		"root":       map[string]any{"path": p.image.rootFS, "readonly": !p.writable},
 		"process": map[string]any{
 			"args":            command,
 			"env":             slices.Concat(p.image.Config.Env, p.env, oracle.TimeoutEnv(nil)),

@@ -48,6 +48,11 @@ const (
 
 	// Watchers stay unsynced. This symptom is only reported, because one slow client can cause it.
 	WatchersLag Kind = "watchers-lag"
+
+	// The container's settings rely on a default of Bitnami's image. These symptoms are only reported, and
+	// their text ends with a semicolon and the remedy.
+	VolumeUnused Kind = "volume-unused"
+	LoopbackOnly Kind = "loopback-only"
 )
 
 // Kinds returns all kinds, causes before their consequences.
@@ -57,7 +62,7 @@ func Kinds() []Kind {
 		DiskSpaceLow, InodesLow, PeerUnresolved, CheckFailed, PeerDialsFail, SnapshotsFail, VoterMissing, RestartBlocked,
 		WALSlow, DatabaseSlow, CPUStarved,
 		ResignedCommitStalled, ResignedHungDisk, ResignedSlowDisk, ResignedApplyStalled, FrequentElections,
-		WatchersLag,
+		WatchersLag, VolumeUnused, LoopbackOnly,
 	}
 }
 

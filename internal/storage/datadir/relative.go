@@ -5,17 +5,27 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"strings"
 )
 
 // imageWorkDir is the working directory of the container image.
 const imageWorkDir = "/var/lib/etcd"
+
+// InImage reports whether this process has the working directory of the container image.
+func InImage() bool {
+	current, _ := os.Getwd()
+	return current == imageWorkDir
+}
+
+// bitnamiDirs returns the default data directories of Bitnami's image and its older versions.
+func bitnamiDirs() []string { return []string{"/bitnami/etcd/data", "/opt/bitnami/etcd/data"} }
 
 // CheckRelative rejects a relative data or WAL directory that was probably meant to be relative to
 // /. That is the case if it would be created in the image's working directory, while the same path
 // under / exists or lies in a volume. Some of etcd's images use / as their working directory, so
 // after a switch from such an image, the data would be written outside its volume.
 func CheckRelative(dirs ...string) error {
-	if current, _ := os.Getwd(); current != imageWorkDir {
+	if !InImage() {
 		return nil
 	}
 	return checkRelative(imageWorkDir, "/", dirs)
@@ -39,7 +49,7 @@ func checkRelative(workDir, root string, dirs []string) error {
 // another etcd image keeps it by default. A container's settings do not name that place, because the
 // image did.
 func CheckOtherImages(dataDir string) error {
-	if current, _ := os.Getwd(); current != imageWorkDir {
+	if !InImage() {
 		return nil
 	}
 	return checkOtherImages("/", dataDir)
@@ -49,8 +59,8 @@ func checkOtherImages(root, dataDir string) error {
 	if kind, err := Identify(dataDir); err != nil || kind != Empty {
 		return nil //nolint:nilerr // startup reports the error
 	}
-	// These are the defaults of Bitnami's image and its older versions, and of etcd's images that start in /.
-	for _, dir := range []string{"bitnami/etcd/data", "opt/bitnami/etcd/data", "default.etcd"} {
+	// The last one is the default of etcd's images that start in /.
+	for _, dir := range append(bitnamiDirs(), "/default.etcd") {
 		dir = filepath.Join(root, dir)
 		// A directory that only another user can read may hold a member, too.
 		if kind, err := Identify(dir); kind == Member || errors.Is(err, os.ErrPermission) {
@@ -60,6 +70,23 @@ func checkOtherImages(root, dataDir string) error {
 		}
 	}
 	return nil
+}
+
+// BitnamiVolume returns the data directory of Bitnami's image if this is kvd's image and has a volume for
+// that directory. Otherwise it returns "".
+func BitnamiVolume() string {
+	if !InImage() {
+		return ""
+	}
+	for _, dir := range bitnamiDirs() {
+		// A volume at /opt says nothing about Bitnami.
+		for at := dir; strings.Contains(at, "bitnami"); at = filepath.Dir(at) {
+			if MountPointOf(at) == at {
+				return dir
+			}
+		}
+	}
+	return ""
 }
 
 // inVolume reports whether base/dir, or any of its parents below base, is a mount point.
