@@ -257,7 +257,8 @@ func (o *Options) forceOnce() error {
 		return o.Paths().ForgetForced()
 	}
 	o.Logger.Warn("force-new-cluster was already applied and is ignored; "+
-		"remove it from the configuration, and if quorum is lost again, run 'kvd cluster recover'", "path", mark)
+		"remove it from the configuration, and if quorum is lost again, run 'kvd cluster recover'; "+
+		"to apply the option again, first start the member once without it, or delete the file at this path", "path", mark)
 	o.ForceNew = false
 	return nil
 }
