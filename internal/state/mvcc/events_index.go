@@ -15,33 +15,18 @@ import (
 // the index. Visiting that many keys costs about as much as creating a watcher.
 const indexedSpanKeys = threshold.IndexedSpanKeys
 
-// collect chooses between the index and a scan.
-func (c *eventCollector) collect() error {
-	v, q := c.view, &c.query
-	keys := 1
-	if !q.Span.Single() {
-		keys, _ = v.index.count(q.Span)
+// changesOften reports whether span has had more than one change per two revisions since rev.
+func (v *View) changesOften(span Span, rev int64) bool {
+	changes := 0
+	for _, list := range v.changesSince(span, rev) {
+		changes += len(list)
 	}
-	if q.Match != nil || keys > indexedSpanKeys {
-		return c.scan()
-	}
-	// If the span has most of the changes, a scan is up to twice as fast. A limited scan is tried first
-	// if that is likely, or if the attempt costs less than visiting the keys.
-	if q.Skips == 0 || keys <= q.Skips {
-		changes := v.changesSince(q.Span, q.From.Main)
-		if q.Skips == 0 || changes.count()*2 <= v.revision-q.From.Main {
-			return c.lookUp(changes)
-		}
-	}
-	if err := c.scan(); err != nil || !c.result.Sparse {
-		return err
-	}
-	c.resume()
-	return c.lookUp(v.changesSince(q.Span, c.result.Next.Main))
+	return int64(changes)*2 > v.revision-rev
 }
 
-// lookUp reads only the given changes.
-func (c *eventCollector) lookUp(changes changeHeap) error {
+// lookUp finds the span's changes in the index, and reads only those.
+func (c *eventCollector) lookUp() error {
+	changes := c.view.changesSince(c.query.Span, c.query.From.Main)
 	var refs []rowRef
 	for len(changes) > 0 && !c.full {
 		refs = changes.popRevision(refs[:0])
@@ -180,13 +165,6 @@ func (h *changeHeap) popRevision(refs []rowRef) []rowRef {
 		}
 	}
 	return refs
-}
-
-func (h *changeHeap) count() (n int64) {
-	for _, list := range *h {
-		n += int64(len(list))
-	}
-	return n
 }
 
 func (h *changeHeap) oldest(list int) int64 { return (*h)[list][0].main() }

@@ -63,9 +63,28 @@ func (v *View) Events(q EventQuery) (EventResult, error) {
 	if v.tooOldFor(q.From.Main) {
 		return EventResult{}, ErrViewTooOld
 	}
+	keys := 1
+	if !q.Span.Single() {
+		keys, _ = v.index.count(q.Span)
+	}
+	if q.Match != nil || keys > indexedSpanKeys {
+		return v.collectEvents(q, (*eventCollector).scan)
+	}
+	// If the span has most of the changes, a scan is up to twice as fast. A limited scan is tried first
+	// if that is likely, or if the attempt costs less than visiting the keys.
+	if q.Skips > 0 && (keys > q.Skips || v.changesOften(q.Span, q.From.Main)) {
+		if result, err := v.collectEvents(q, (*eventCollector).scan); !result.Sparse {
+			return result, err
+		}
+	}
+	return v.collectEvents(q, (*eventCollector).lookUp)
+}
+
+// collectEvents executes a whole query with one method.
+func (v *View) collectEvents(q EventQuery, method func(*eventCollector) error) (EventResult, error) {
 	c := eventCollector{view: v, query: q, recent: v.recent.through(v.revision), result: EventResult{Next: q.From}}
 	defer c.close()
-	err := c.collect()
+	err := method(&c)
 	if v.tooOldFor(q.From.Main) {
 		return EventResult{}, ErrViewTooOld
 	}
@@ -245,20 +264,6 @@ func (c *eventCollector) skip(n int) {
 	}
 }
 
-// resume continues a query that has stopped because of its Skips.
-func (c *eventCollector) resume() {
-	c.current = nil
-	c.currentBytes = 0
-	c.skips = 0
-	c.result.Sparse = false
-	c.full = c.hasEnough()
-}
-
-func (c *eventCollector) hasEnough() bool {
-	revisions := len(c.result.Groups)
-	return revisions > 0 && (revisions >= c.query.Revisions || c.kvBytes >= c.query.Bytes)
-}
-
 func (c *eventCollector) isSparse() bool { return c.query.Skips > 0 && c.skips > c.query.Skips }
 
 // endRevision completes revision rev, unless the query has already ended.
@@ -275,7 +280,7 @@ func (c *eventCollector) endRevision(rev int64) {
 	}
 	r.Next = Revision{Main: rev + 1}
 	r.Sparse = c.isSparse()
-	c.full = r.Sparse || c.hasEnough()
+	c.full = r.Sparse || len(r.Groups) >= c.query.Revisions || c.kvBytes >= c.query.Bytes
 }
 
 // open opens c.reader if necessary. The reader is newer than c.recent, so it has all earlier rows.
