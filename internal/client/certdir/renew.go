@@ -120,10 +120,15 @@ func (r *renewal) run(ctx context.Context) error {
 			return err
 		}
 		if response.Signer {
-			return r.install(ctx, endpoint, response.Certificate)
+			err = r.install(ctx, endpoint, response.Certificate)
+			if !errors.Is(err, errNotYetValid) {
+				return err
+			}
+		} else {
+			wasReferred = true
+			err = errors.New("the member is not a signer")
 		}
-		wasReferred = true
-		failures = append(failures, fmt.Errorf("  %s: the member is not a signer", endpoint))
+		failures = append(failures, fmt.Errorf("  %s: %w", endpoint, err))
 		queue = append(queue, slices.DeleteFunc(response.Endpoints, func(e string) bool { return slices.Contains(queue, e) })...)
 	}
 	err := errors.Join(failures...)
@@ -137,7 +142,10 @@ func (r *renewal) run(ctx context.Context) error {
 	return fmt.Errorf("%w\ncheck the file %q, and run \"sudo kvctl doctor\" on a member's host", err, endpointsFile)
 }
 
-var errDenied = errors.New("denied")
+var (
+	errDenied      = errors.New("denied")
+	errNotYetValid = errors.New("the new certificate is not valid")
+)
 
 // request sends a renewal request on a new connection.
 func (r *renewal) request(ctx context.Context, endpoint string, cert tls.Certificate) (*clientcert.RenewalResponse, error) {
@@ -202,6 +210,11 @@ func (r *renewal) install(ctx context.Context, endpoint, certPEM string) error {
 	}
 	renewed, err := tls.X509KeyPair([]byte(certPEM), r.keyPEM)
 	if err == nil {
+		// The signer would accept the certificate, because it judges by the clock that has dated it.
+		if from := renewed.Leaf.NotBefore; time.Now().Before(from) {
+			return fmt.Errorf("%w until %s; check the clocks of that member and of this host (timedatectl)",
+				errNotYetValid, from.Local().Format(time.DateTime))
+		}
 		_, err = r.request(ctx, endpoint, renewed)
 	}
 	if err != nil {
