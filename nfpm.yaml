@@ -26,6 +26,8 @@ overrides:
     depends: [libc6, systemd | systemd-standalone-sysusers, systemd | systemd-standalone-tmpfiles]
     # In an rpm, "replaces" would install the server on every client at its next upgrade.
     replaces: [kvctl]
+    # Otherwise apt would remove the server to satisfy a dependency. packaging/assemble fills in the version.
+    provides: [kvctl (= DEB_VERSION)]
     scripts:
       postinstall: packaging/deb/postinst
       preremove: packaging/deb/prerm
