@@ -1,0 +1,94 @@
+package system
+
+import (
+	"fmt"
+	"testing"
+)
+
+// startsDaemon is a reload command that leaves a process behind, as "pg_ctl restart" and "podman restart" do.
+const startsDaemon = "RELOAD_COMMAND=setsid sleep infinity & pid=$!; echo ${pid} >/run/app.pid\n"
+
+// expectDaemon checks that the process of startsDaemon runs, and that nothing ties it to the renewal unit.
+func (h *host) expectDaemon() {
+	h.t.Helper()
+	h.expect(`cd /proc/$(cat /run/app.pid) && test "$(readlink ns/*)" = "$(readlink /proc/1/ns/*)" && cat cgroup`, ".scope")
+}
+
+func TestRenewalUnitReachesAnyDirectoryButNoOtherSecret(t *testing.T) {
+	t.Parallel()
+	onEachDebian(t, "sandbox", debian12, func(h *host) {
+		h.installAndRun("kvd cluster create --address=127.0.0.1")
+		h.run("kvctl client-certificate app --role=root --renewable --dir=/etc/kvctl/app")
+		h.step("an application that the reload command starts keeps running", func() {
+			h.write("/etc/kvctl/app.env", startsDaemon)
+			h.run("touch /etc/kvctl/app/reload-pending && systemctl start kvd-renew@app && test ! -e /etc/kvctl/app/reload-pending")
+			h.expectDaemon()
+		})
+		h.step("any directory keeps its owners and modes", h.checkRenewalDirectories)
+		h.step("the sandbox has no other secret, and root's commands have the whole host", h.checkRenewalSandbox)
+	})
+}
+
+// checkRenewalDirectories makes the unit replace the endpoints, which it does like a certificate, but at any time.
+func (h *host) checkRenewalDirectories() {
+	for i, c := range []struct{ path, access string }{
+		{"/etc/mixed", "chown daemon:adm * && chown bin app.key && chmod 640 endpoints"},
+		{"/srv/read-only", "chown -R 4711:4712 . && chmod 400 * && chmod 500 ."},
+		{"/var/lib/app/certificates", "chown -R daemon: .. && chmod 700 .."},
+		{"/home/app/certificates", "chown -R daemon: .."},
+		{"/etc/ssl/private/app", "true"},
+		{"/usr/lib/app", "true"},
+	} {
+		h.run(fmt.Sprintf(`set -e; mkdir -p %[1]s; ln -s %[1]s /etc/kvctl/my-app%[2]d; cd %[1]s; cp -a /etc/kvctl/app/. .
+			echo 127.0.0.1:1 >>endpoints; touch reload-pending; %[3]s
+			access() { stat -c '%%n %%u:%%g %%a' . app.* endpoints; }; before=$(access)
+			systemctl start kvd-renew@my-app%[2]d
+			cmp endpoints /etc/kvctl/app/endpoints; test "$before" = "$(access)"; test ! -e reload-pending`, c.path, i, c.access))
+	}
+	h.expectFailure(1, "systemctl start kvd-renew@missing")
+	h.waitFor("journalctl -t kvctl", "/etc/kvctl/missing: no such file or directory")
+}
+
+func (h *host) checkRenewalSandbox() {
+	const secrets = "/etc/secret /etc/kvctl/secret /run/secret /dev/shm/secret /srv/secret /var/lib/secret /usr/local/etc/secret"
+	h.run("touch " + secrets + " && echo 'nameserver 127.0.0.53' >/run/resolver && ln -sf ../run/resolver /etc/resolv.conf")
+	h.write("/etc/kvctl/app/probe", `exec >/etc/kvctl/app/seen 2>/dev/null
+		cat /etc/hosts /etc/resolv.conf
+		for path in /etc/shadow /etc/kvd /run/initctl /proc/1/root/etc `+secrets+`; do test -e $path && echo exposed $path; done
+		for path in / /usr/bin /usr/lib /etc/hosts /etc/resolv.conf; do touch $path && echo exposed $path; done
+		echo finished`)
+	h.write("/etc/systemd/system/kvd-renew@app.service.d/probe.conf", `[Service]
+ExecStart=/bin/sh /etc/kvctl/app/probe
+ExecStartPost=/bin/test -s /etc/kvctl/app/seen
+ExecStartPost=+/bin/cp /etc/kvctl/app/seen /etc/seen
+ExecStartPost=+/bin/sh -c '! mountpoint /etc/kvctl/app'
+`)
+	h.expect("systemctl daemon-reload && systemctl start kvd-renew@app && cat /etc/seen", "kvd1", "nameserver 127.0.0.53", "finished")
+	h.expectNot("cat /etc/seen", "exposed")
+}
+
+func TestAPackageSwapDuringARenewalKeepsTheTimer(t *testing.T) {
+	t.Parallel()
+	p, h := fixtures(t), newHost(t, "swap")
+	h.write("/etc/systemd/system/kvd-renew@.timer.d/fast.conf", fastTimer)
+	h.write("/etc/systemd/system/kvd-renew@.service.d/slow.conf", "[Service]\nExecStartPre=/bin/sleep infinity\n")
+	h.run("dpkg -i " + p.clientDeb + " && systemctl enable --now kvd-renew@app.timer")
+	const running = "pgrep -af '^/bin/sleep infinity'"
+	h.waitFor(running, "sleep")
+	for _, swap := range []struct{ remove, install string }{
+		{"dpkg -r kvctl", "dpkg -i " + p.deb},
+		{"dpkg -P kvd", "rpm -i --nodeps " + p.rpm},
+		{"rpm -e kvd", "dpkg -i " + p.clientDeb},
+	} {
+		h.run(swap.remove + " && systemctl daemon-reload && systemctl stop kvd-renew@app.service && " + swap.install)
+		h.waitFor(running, "sleep")
+	}
+}
+
+func TestAPackageThatNeedsKvctlKeepsTheServer(t *testing.T) {
+	t.Parallel()
+	p, h := fixtures(t), newHost(t, "dependent")
+	h.write("/root/site/DEBIAN/control", "Package: site\nVersion: 1\nArchitecture: all\nMaintainer: site\nDescription: site\n"+
+		"Depends: kvctl (= "+h.run("dpkg-deb -f "+p.clientDeb+" Version")+")\n")
+	h.run("dpkg -i " + p.deb + " && dpkg-deb -b site && apt-get install -y ./site.deb && kvd version")
+}
