@@ -467,6 +467,10 @@ test-previous-system: system-packages etcd35-latest etcd36 ## run that release's
 test-slips: ## run the disaster recovery guide in such containers, with every command typed too early, twice and on the wrong hosts
 	KVD_TEST_SLIPS=1 NIGHTLY=1 $(MAKE) test-system SYSTEM_TESTS="-run '^TestEveryRecovery'"
 
+.PHONY: test-selinux
+test-selinux: ## run the rpm's units in an emulated machine that enforces SELinux; needs amd64, qemu-system-x86 and what test-system needs
+	KVD_TEST_SELINUX=1 $(MAKE) test-system SYSTEM_TESTS="-v -run 'UnderEnforcingSELinux'"
+
 .PHONY: system-needs
 system-needs: system-tree $(OLDER) $(UNCOORDINATED) ## prepare and cache the Debian image and the old packages for "make test-system"; needs root
 

@@ -43,6 +43,8 @@ type host struct {
 	cmd     *exec.Cmd
 	ended   chan struct{}
 	initPID int // process ID of its systemd
+
+	shell func(ctx context.Context, script string) *exec.Cmd // replaces nsenter for a virtual machine
 }
 
 var booted atomic.Int64 // numbers the control groups
@@ -289,6 +291,9 @@ func (h *host) command(ctx context.Context, script string) *exec.Cmd {
 	cmd := exec.CommandContext(ctx, "nsenter", "--all", fmt.Sprintf("--target=%d", h.initPID), "--",
 		"env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root", "LC_ALL=C.UTF-8", "DEBIAN_FRONTEND=noninteractive", "SYSTEMD_COLORS=0",
 		"sh", "-c", "cd /root; exec 2>&1; "+script)
+	if h.shell != nil {
+		cmd = h.shell(ctx, script)
+	}
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL, Setpgid: true}
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
 	cmd.WaitDelay = time.Second
