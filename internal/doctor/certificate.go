@@ -9,7 +9,6 @@ import (
 	"maps"
 	"net"
 	"net/url"
-	"os"
 	"slices"
 	"strings"
 	"time"
@@ -17,6 +16,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/dustin/go-humanize/english"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/pki/clientcert"
 	"kvd/internal/transport/localhost"
 )
@@ -118,7 +118,7 @@ type Validity struct{ NotBefore, NotAfter time.Time }
 
 // ReadValidity returns the validity period of the first certificate in a PEM file.
 func ReadValidity(file string) (Validity, error) {
-	text, err := os.ReadFile(file)
+	text, err := bounded.ReadFile(file)
 	if err != nil {
 		return Validity{}, err
 	}

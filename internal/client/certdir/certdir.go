@@ -12,6 +12,7 @@ import (
 	"strings"
 
 	"kvd/internal/base/atomicfile"
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/textfile"
 	"kvd/internal/pki/clientcert"
 )
@@ -54,7 +55,7 @@ func open(path string, files fs.FS) (*Dir, error) {
 	users, err := usersIn(files)
 	// Certificates that are added later must not stop a renewal.
 	renewable := slices.DeleteFunc(slices.Clone(users), func(user string) bool {
-		text, _ := fs.ReadFile(files, user+".crt") // An unreadable file is not renewable.
+		text, _ := bounded.ReadFS(files, user+".crt") // An unreadable file is not renewable.
 		return !clientcert.IsRenewablePEM(text)
 	})
 	if len(renewable) == 1 {
@@ -123,7 +124,7 @@ func usersIn(files fs.FS) (users []string, err error) {
 
 // readEndpoints also accepts what an operator may type: comments, commas, and addresses without a scheme.
 func readEndpoints(files fs.FS) (endpoints []string, err error) {
-	text, err := fs.ReadFile(files, endpointsFile)
+	text, err := bounded.ReadFS(files, endpointsFile)
 	if err != nil {
 		return nil, err
 	}

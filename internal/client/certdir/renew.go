@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"kvd/internal/base/atomicfile"
+	"kvd/internal/base/bounded"
 	"kvd/internal/pki/clientcert"
 	"kvd/internal/transport/localhost"
 )
@@ -71,9 +72,9 @@ func Renew(ctx context.Context, path string, timeout time.Duration) (Result, err
 }
 
 func (r *renewal) load() (err error) {
-	caPEM, caErr := r.root.ReadFile(caFile)
-	certPEM, certErr := r.root.ReadFile(r.User + ".crt")
-	r.keyPEM, err = r.root.ReadFile(r.User + ".key")
+	caPEM, caErr := bounded.ReadIn(r.root, caFile)
+	certPEM, certErr := bounded.ReadIn(r.root, r.User+".crt")
+	r.keyPEM, err = bounded.ReadIn(r.root, r.User+".key")
 	if err := errors.Join(caErr, certErr, err); err != nil {
 		return err
 	}
