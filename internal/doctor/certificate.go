@@ -114,7 +114,10 @@ func (u certificateUse) hasSameClient(other certificateUse) bool {
 
 // Validity is the validity period of a certificate. The zero value means that there is no
 // certificate.
-type Validity struct{ NotBefore, NotAfter time.Time }
+type Validity struct {
+	NotBefore, NotAfter time.Time
+	replacedAt          time.Time // set for a renewable client certificate, whose expiry is of no concern until then
+}
 
 // ReadValidity returns the validity period of the first certificate in a PEM file.
 func ReadValidity(file string) (Validity, error) {
@@ -126,7 +129,11 @@ func ReadValidity(file string) (Validity, error) {
 	if err != nil {
 		return Validity{}, fmt.Errorf("%s: %w", file, err)
 	}
-	return Validity{c.NotBefore, c.NotAfter}, nil
+	v := Validity{NotBefore: c.NotBefore, NotAfter: c.NotAfter}
+	if clientcert.IsRenewable(c) {
+		v.replacedAt = clientcert.PeriodOf(c).ReplacedAt()
+	}
+	return v, nil
 }
 
 // servedValidity returns the period in which every certificate in the chain served at an address is
@@ -345,6 +352,7 @@ func (c *Cluster) checkValidity(r *report, subject, remedy string, v Validity, r
 	case v.NotBefore.After(c.At.Add(clockTolerance)):
 		r.add(Problem, fmt.Sprintf("%s is not valid before %s", subject, v.NotBefore.Format(time.RFC3339)),
 			"check this host's clock. If it is correct: "+remedy)
+	case c.At.Before(v.replacedAt): // Its renewal is not late.
 	case left < verySoon:
 		r.add(Problem, fmt.Sprintf("%s expires in %s", subject, Remaining(v.NotAfter, c.At)), remedy)
 	case left < soon:

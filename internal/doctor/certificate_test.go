@@ -3,6 +3,7 @@ package doctor
 import (
 	"context"
 	"crypto/tls"
+	"crypto/x509"
 	"encoding/pem"
 	"fmt"
 	"net/http/httptest"
@@ -13,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/internal/pki/clientcert"
 	"kvd/internal/testkit"
 )
 
@@ -93,6 +95,28 @@ func TestCertificateMetricsBecomeFindings(t *testing.T) {
 		e.checkCertificates(&r)
 		if !slices.ContainsFunc(r.findings, func(f Finding) bool { return f.Severity == c.severity && strings.Contains(f.Found, c.found) }) {
 			t.Errorf("want %v %q, got %+v", c.severity, c.found, r.findings)
+		}
+	}
+}
+
+func TestOwnShortLivedCertificateIsReportedOnlyIfItsRenewalIsLate(t *testing.T) {
+	const day = 24 * time.Hour
+	ca := testkit.NewCA(t)
+	for _, c := range []struct {
+		left                time.Duration
+		renewable, reported bool
+	}{{4 * day, true, false}, {day, true, true}, {4 * day, false, true}} {
+		_, text := ca.Sign(&x509.Certificate{
+			SerialNumber: clientcert.NewSerial(clientcert.IdentifyKey(ca.X509.RawSubjectPublicKeyInfo), c.renewable).Number(),
+			NotBefore:    examined.Add(c.left - 7*day), NotAfter: examined.Add(c.left),
+		}, ca.X509.PublicKey)
+		testkit.Must(t, os.WriteFile(ca.File("own.crt"), text, 0o600))
+		e := healthyExamination(1)
+		e.own = testkit.Value(ReadValidity(ca.File("own.crt")))(t)
+		var r report
+		e.checkCertificates(&r)
+		if slices.ContainsFunc(r.findings, func(f Finding) bool { return f.Severity == Problem }) != c.reported {
+			t.Errorf("%+v: %+v", c, r.findings)
 		}
 	}
 }

@@ -43,8 +43,8 @@ func healthyExamination(size int) *examination {
 				Header: &pb.ResponseHeader{MemberId: id, Revision: 500}, Version: "3.7.5", Leader: 1, RaftTerm: 4,
 				RaftIndex: 900, RaftAppliedIndex: 899, DbSize: 100 << 20, DbSizeInUse: 90 << 20, DbSizeQuota: 2 << 30,
 			},
-			ClientCertificate: Validity{examined.Add(-65 * day), examined.Add(300 * day)},
-			PeerCertificate:   Validity{examined.Add(-165 * day), examined.Add(200 * day)},
+			ClientCertificate: Validity{NotBefore: examined.Add(-65 * day), NotAfter: examined.Add(300 * day)},
+			PeerCertificate:   Validity{NotBefore: examined.Add(-165 * day), NotAfter: examined.Add(200 * day)},
 			position:          position{revision: 500, from: 899, to: 900},
 			metrics:           &metrics{serverID: id, peers: map[uint64]bool{}, backups: []Backup{{Target: "file:///b", Last: examined}}},
 		})
@@ -317,7 +317,7 @@ func TestAnEmptyMemberOfARestoredClusterHasNotDiverged(t *testing.T) {
 
 func TestRenewedShortLivedCertificatesAreNotReported(t *testing.T) {
 	e := healthyExamination(3).builtinCA(1, 2)
-	e.Members[0].PeerCertificate = Validity{examined.Add(-2 * day), examined.Add(day)}
+	e.Members[0].PeerCertificate = Validity{NotBefore: examined.Add(-2 * day), NotAfter: examined.Add(day)}
 	if found := findingsOf(e.checkCertificates); len(found) != 1 || found[0].Severity != OK {
 		t.Error(found)
 	}

@@ -115,6 +115,16 @@ func splitUses(uses []pki.Use, now time.Time) (current, past []pki.Use) {
 	return current, past
 }
 
+// withoutTimely removes the renewable certificates that expire soon only because their lifetime is short. Doctor and the
+// alerts would report them, and they would displace those that need attention.
+func withoutTimely(uses []pki.Use, now time.Time) []pki.Use {
+	return slices.DeleteFunc(uses, func(u pki.Use) bool {
+		period := clientcert.Period{Issued: u.NotBefore.Add(clientcert.Backdating), NotAfter: u.NotAfter}
+		expiresSoon := u.NotAfter.Sub(now) < clientcert.MaxExpiryWarningPeriod
+		return expiresSoon && clientcert.Serial(u.Serial).IsRenewable() && now.Before(period.ReplacedAt())
+	})
+}
+
 // earliest returns the first use of each user and address, up to maxClientsNamed.
 func earliest(uses []pki.Use) (first []pki.Use) {
 	for _, u := range uses {
@@ -146,7 +156,7 @@ func NewCollector(s *Server) prometheus.Collector {
 			"Client certificates in use on this member, counted once for each client address.", nil, nil),
 		useExpiry: prometheus.NewDesc("kvd_authority_client_certificate_in_use_expiry_timestamp_seconds",
 			"Unix time at which a client certificate in use on this member expires, for the ten clients with "+
-				"the earliest expiry.", []string{"user", "address"}, nil),
+				"the earliest expiry, except short-lived certificates that are renewed on time.", []string{"user", "address"}, nil),
 		signer: prometheus.NewDesc("kvd_authority_signer",
 			"Whether this member has the CA keys and can issue certificates (1) or not (0).", nil, nil),
 		expiry: prometheus.NewDesc("kvd_authority_client_certificate_expiry_timestamp_seconds",
@@ -182,10 +192,10 @@ func (c collector) Describe(to chan<- *prometheus.Desc) {
 func (c collector) Collect(to chan<- prometheus.Metric) {
 	uses, past := splitUses(c.server.InUse(), time.Now())
 	to <- prometheus.MustNewConstMetric(c.uses, prometheus.GaugeValue, float64(len(uses)))
-	for _, u := range earliest(uses) {
+	for _, u := range earliest(withoutTimely(uses, time.Now())) {
 		to <- prometheus.MustNewConstMetric(c.useExpiry, prometheus.GaugeValue, float64(u.NotAfter.Unix()), u.User, u.Address)
 	}
-	for _, u := range earliest(past) {
+	for _, u := range earliest(withoutTimely(past, time.Now())) {
 		to <- prometheus.MustNewConstMetric(c.pastExpiry, prometheus.GaugeValue, float64(u.NotAfter.Unix()), u.User, u.Address)
 		to <- prometheus.MustNewConstMetric(c.idle, prometheus.GaugeValue, u.Idle.Seconds(), u.User, u.Address)
 	}

@@ -154,3 +154,27 @@ func TestEveryCertificateThatNeedsAttentionIsNamed(t *testing.T) {
 		}
 	})
 }
+
+func TestAShortLivedCertificateInUseIsExportedOnlyIfItsRenewalIsLate(t *testing.T) {
+	const day = 24 * time.Hour
+	for _, c := range []struct {
+		lifetime, left      time.Duration
+		renewable, exported bool
+	}{
+		{7 * day, 7 * day, true, false},
+		{day, 7 * time.Hour, true, false}, // an hour after the member has asked the client to reconnect
+		{7 * day, day, true, true},
+		{7 * day, 7 * day, false, true},
+		{365 * day, 300 * day, true, true},
+		{365 * day, 29 * day, true, true},
+	} {
+		for _, idle := range []time.Duration{0, 50 * time.Minute} {
+			end := time.Now().Add(c.left)
+			serial := clientcert.NewSerial(clientcert.IdentifyKey(nil), c.renewable)
+			use := pki.Use{User: "app", Serial: string(serial), NotBefore: end.Add(-c.lifetime), NotAfter: end, Idle: idle}
+			if _, metrics := runMonitor(t, newFiles(t), time.Now(), use); strings.Contains(metrics, "expiry") != c.exported {
+				t.Errorf("%+v, idle for %v:\n%s", c, idle, metrics)
+			}
+		}
+	}
+}

@@ -118,6 +118,10 @@ func (p Period) DueAt() time.Time { return p.NotAfter.Add(-p.Lifetime() / 2) }
 // OverdueAt returns the time by which the certificate should have been renewed.
 func (p Period) OverdueAt() time.Time { return p.NotAfter.Add(-p.Lifetime() / 3) }
 
+// ReplacedAt returns the time by which no client should present a renewable certificate any more. Members make their
+// clients reconnect at OverdueAt, and remember the old connections for a while.
+func (p Period) ReplacedAt() time.Time { return p.NotAfter.Add(-p.Lifetime() / 4) }
+
 // MaxExpiryWarningPeriod is the longest time before a certificate's expiry at which kvd warns.
 const MaxExpiryWarningPeriod = 30 * 24 * time.Hour
 
