@@ -28,6 +28,7 @@ var files = []struct{ both, deb, rpm string }{
 	{both: `-rwxr-xr-x root:root /usr/libexec/kvd-restart`},
 	{both: `-rw-r--r-- root:root /usr/lib/systemd/system/kvd[a-z@-]*\.(service|socket|timer)`},
 	{both: `l[rwx-]{9} root:root /usr/lib/systemd/system-generators/kvd-generator`}, // nfpm gives a link in an rpm no mode, and Linux uses none
+	{both: `-rwxr-xr-x root:root /usr/lib/systemd/system-generators/kvd-renew-generator`},
 	{both: `-rw-r--r-- root:root /usr/lib/systemd/system-preset/80-kvd\.preset`},
 	{both: `-rw-r--r-- root:root /etc/needrestart/conf\.d/kvd\.conf`},
 	{rpm: `drwxr-xr-x root:root (/etc/needrestart|/usr/share/(kvd|doc/kvd|licenses/kvd|zsh|fish|bash-completion))(/[a-z_.-]+)?`},

@@ -26,6 +26,7 @@ func TestRenewalUnitReachesAnyDirectoryButNoOtherSecret(t *testing.T) {
 		})
 		h.step("any directory keeps its owners and modes", h.checkRenewalDirectories)
 		h.step("the sandbox has no other secret, and root's commands have the whole host", h.checkRenewalSandbox)
+		h.step("a drop-in for 1.14 keeps its paths, and gains no secret", h.checkRenewalDropIn)
 	})
 }
 
@@ -63,8 +64,23 @@ ExecStartPost=/bin/test -s /etc/kvctl/app/seen
 ExecStartPost=+/bin/cp /etc/kvctl/app/seen /etc/seen
 ExecStartPost=+/bin/sh -c '! mountpoint /etc/kvctl/app'
 `)
+	h.run("ln -s /dev/null /etc/systemd/system/kvd-renew@app.service.d/00-kvd-host-root.conf") // keeps the empty root
 	h.expect("systemctl daemon-reload && systemctl start kvd-renew@app && cat /etc/seen", "kvd1", "nameserver 127.0.0.53", "finished")
 	h.expectNot("cat /etc/seen", "exposed")
+}
+
+func (h *host) checkRenewalDropIn() {
+	h.run(`cp -a /etc/kvctl/app /opt/app && cp -a /etc/kvctl/app /etc/kvctl/custom && touch /etc/kvctl/custom/reload-pending &&
+		echo 127.0.0.1:1 >>/opt/app/endpoints && echo 'RELOAD_COMMAND=touch /var/lib/reloaded' >/etc/kvctl/custom.env`)
+	h.write("/opt/wrapper", "test ! -s /etc/shadow && test ! -e /var/lib/secret && exec kvctl client-certificate --renew --dir=/opt/app\n")
+	h.write("/etc/systemd/system/kvd-renew@custom.service.d/override.conf", `[Service]
+ExecStartPre=
+ExecStart=/bin/sh /opt/wrapper
+ReadWritePaths=/opt/app
+ExecStartPost=/bin/cp /etc/kvctl/custom/app.crt /etc/kvctl/custom/bundle.pem
+`)
+	h.run("systemctl daemon-reload && systemctl start kvd-renew@custom")
+	h.run("cmp /opt/app/endpoints /etc/kvctl/app/endpoints && ls /etc/kvctl/custom/bundle.pem /var/lib/reloaded")
 }
 
 func TestAPackageSwapDuringARenewalKeepsTheTimer(t *testing.T) {
