@@ -41,7 +41,10 @@ running cluster. It stops without changes if this host or a running member has
 newer data, or if an earlier restore has switched this host to a newer backup.
 
 If this host has no cluster settings and no "backup" option, the new cluster's
-backup is written next to the --from location. To prevent that, set backup = [] first.`
+backup is written next to the --from location. To prevent that, set backup = [] first.
+
+In a container, the command reads the member's KVD_ variables. Stop the member
+first, and start it afterward. A restore prints the new value of KVD_BACKUP.`
 
 func newClusterRecoverCommand(t *tool) *cobra.Command {
 	o := newClusterOptions()

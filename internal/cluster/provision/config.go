@@ -2,6 +2,7 @@ package provision
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"io/fs"
 	"maps"
@@ -31,8 +32,8 @@ const (
 // main file. A setting that exists is changed in the file that has it, and a host whose cluster
 // settings are in the main file gets no drop-in file. See assign.
 type configFile struct {
-	*config.Config // as the service would load it; nil if it is invalid
-	path           string
+	*config.Config          // as the service would load it; nil if it is invalid
+	path           string   // empty if only variables configure the member
 	environ        []string // the variables that override the file
 
 	planned    []config.Setting
@@ -70,12 +71,15 @@ func (f *configFile) parse(changed fileTexts) (*config.Config, error) {
 		texts[f.path] = nil
 	}
 	maps.Copy(texts, changed)
-	return config.Preview(f.path, f.environ, texts)
+	return config.Preview(cmp.Or(f.path, os.DevNull), f.environ, texts)
 }
 
 // read returns the contents of the main file and of the drop-in files that exist.
 func (f *configFile) read() (fileTexts, error) {
 	texts := fileTexts{}
+	if f.path == "" {
+		return texts, nil
+	}
 	for _, path := range append([]string{f.path, f.ownPath()}, f.DropIns...) {
 		text, err := os.ReadFile(path)
 		switch {

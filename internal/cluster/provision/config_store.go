@@ -58,6 +58,9 @@ func resolve(path string) string {
 // goes first. An interruption can then leave two values for an option, which kvd reports, but
 // cannot lose a setting.
 func (f *configFile) store(changed fileTexts) error {
+	if f.path == "" {
+		return errNoConfigFile
+	}
 	after, err := f.parse(changed)
 	if err != nil {
 		return fmt.Errorf("the configuration was not changed, because the result would be invalid: %w", err)

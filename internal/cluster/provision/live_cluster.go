@@ -66,13 +66,16 @@ func (l localState) checkMayLeave(others survey.Members, next []member.Member) e
 }
 
 func (l localState) errStillWorking(hosts string) error {
+	howToStop := ""
+	if hasSystemctl() {
+		howToStop = ` (with kvd, "systemctl stop kvd.socket kvd-peer.socket kvd")`
+	}
 	return fmt.Errorf("nothing was changed: this host's member belongs to cluster %s, which is still running on %s, "+
 		"and which has quorum with this member\n"+
 		"to keep that cluster, join the other hosts to it instead\n"+
 		"to move only this host, first run \"kvctl member remove %s\" in that cluster\n"+
-		"to give that cluster up, stop its other members (with kvd, \"systemctl stop kvd.socket kvd-peer.socket kvd\"), "+
-		"and then run this command again",
-		l.cluster, hosts, l.id)
+		"to give that cluster up, stop its other members%s, and then run this command again",
+		l.cluster, hosts, l.id, howToStop)
 }
 
 // CheckRestore returns an error if a running cluster has a member on this host, so that the restored

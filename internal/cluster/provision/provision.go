@@ -85,6 +85,9 @@ func inspect(o *Options, c Console) (setup, error) {
 		config: &configFile{path: o.ConfigFile, environ: o.Environ}, data: &dataDirectory{}, service: newService(o),
 	}
 	if err := s.config.load(); err != nil {
+		if o.lacksDefaultFile() {
+			err = errors.Join(err, errNoConfigFile)
+		}
 		return s, err
 	}
 	s.member.socket = s.config.Listen.Local

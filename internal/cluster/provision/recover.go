@@ -50,6 +50,10 @@ func PlanRecover(o *Options, c Console) (*Plan, error) {
 // fails.
 func newRecovery(o *Options, c Console) (*recovery, error) {
 	o.route = defaultRouteAddress
+	if err := o.adaptToHost(); err != nil {
+		return &recovery{setup: setup{data: &dataDirectory{}}}, err
+	}
+	o.NoStart = o.NoStart || o.lacksService()
 	s, err := inspect(o, c)
 	r := &recovery{setup: s}
 	if err != nil && !errors.Is(err, errUnreadableWAL) {
@@ -69,6 +73,9 @@ func (r *recovery) planAddress() error {
 	}
 	if err := o.findAddress(r.Console, true); err != nil || o.Address == old {
 		return err
+	}
+	if c.path == "" {
+		return fmt.Errorf("nothing was changed: the member's variables have the address %s; change it to %s there", old, o.Address)
 	}
 	c.oldAddress = old
 	_, move := c.AtAddress(old, o.Address)
@@ -238,6 +245,9 @@ func (r *recovery) startAsSoleMember(ctx context.Context) error {
 
 // stopMember stops the service and its sockets, which would start it again.
 func (r *recovery) stopMember(ctx context.Context) error {
+	if r.config.path == "" && r.local.running {
+		return errors.New("the member is running; stop it first, and run this command with its volume and its variables")
+	}
 	if r.options.NoStart {
 		if r.local.running {
 			return errors.New("the member is running; with --no-start, stop it first")
@@ -272,7 +282,11 @@ func (r *recovery) commitSettings() error {
 // start removes.
 func (r *recovery) finish(ctx context.Context, survivors survey.Members) error {
 	if r.options.NoStart && !r.local.running {
-		r.askForStart()
+		if r.config.path == "" && !r.usesTokens() {
+			r.askForStartAndRejoin()
+		} else {
+			r.askForStart()
+		}
 		return nil
 	}
 	if err := r.verifyMember(ctx); err != nil {
@@ -384,11 +398,15 @@ func (m localMember) disarmOthers(ctx context.Context, self member.ID) error {
 	})
 }
 
+func (r *recovery) rejoinCommand() string {
+	return "kvd member rejoin --endpoints=" + strings.Join(config.URLStrings(r.config.Advertise.Client), ",")
+}
+
 // joinCommand returns the command with which the other hosts join. It creates a new CA if the keys
 // are lost, and returns "" if the user has to restart the member for that.
 func (r *recovery) joinCommand(ctx context.Context) (string, error) {
 	if !r.usesTokens() {
-		command := "kvd member rejoin --endpoints=" + strings.Join(config.URLStrings(r.config.Advertise.Client), ",")
+		command := r.rejoinCommand()
 		if enabled, _ := r.member.authEnabled(ctx); enabled { // Without the flag, the rejoin asks for it.
 			command += " --user=root"
 		}

@@ -22,6 +22,7 @@ import (
 	"kvd/internal/config"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/datadir"
+	"kvd/internal/storage/vfs"
 	"kvd/internal/systemd/units"
 )
 
@@ -155,7 +156,7 @@ func (m backupMove) prepare(ctx context.Context, s setup) error {
 	if len(m.to) == 0 {
 		return nil
 	}
-	if _, problems := s.config.Diff(m.settings(), config.Overwrite); len(problems) > 0 {
+	if _, problems := s.config.Diff(m.settings(), config.Overwrite); len(problems) > 0 && !s.hasBackupVariable() {
 		return errors.Join(problems...)
 	}
 	for i, to := range m.to {
@@ -163,7 +164,7 @@ func (m backupMove) prepare(ctx context.Context, s setup) error {
 		err, _ := askTarget(ctx, func(ctx context.Context) error {
 			return makeBackupDir(ctx, s.service, directoryOf(to), directoryOf(m.from[i]))
 		})
-		if err != nil {
+		if err != nil && !isInsideOldTarget(directoryOf(to)) { // A full backup disk must not prevent the restore.
 			return fmt.Errorf("create the new backup directory: %w", err)
 		}
 	}
@@ -175,11 +176,17 @@ func (m backupMove) prepare(ctx context.Context, s setup) error {
 func isInsideOldTarget(dir string) bool { return strings.HasPrefix(filepath.Base(dir), "restored-") }
 
 // makeBackupDir creates dir with the same owner as the old backup directory, or for the service's
-// user if that directory is gone. It creates nothing if dir is inside the old directory, where the
-// member creates it, or if the storage is not mounted.
+// user if that directory is gone. It creates nothing if the storage is not mounted.
 func makeBackupDir(ctx context.Context, s service, dir, old string) error {
-	if dir == "" || isInsideOldTarget(dir) {
+	if dir == "" {
 		return nil
+	}
+	if isInsideOldTarget(dir) {
+		parent := filepath.Dir(dir)
+		isMounted := datadir.IsMountPoint(parent) || vfs.Exists(filepath.Join(parent, backup.IdentityName))
+		if !isMounted || unix.Access(parent, unix.W_OK) != nil {
+			return nil // The member reports the missing directory.
+		}
 	}
 	err := os.Mkdir(dir, datadir.Mode)
 	if errors.Is(err, fs.ErrExist) || errors.Is(err, fs.ErrNotExist) {
@@ -208,13 +215,13 @@ func (m backupMove) settings() []config.Setting {
 
 // commit lets the service write to the new directories, and changes the setting.
 func (m backupMove) commit(ctx context.Context, s setup) error {
-	if len(m.to) == 0 {
+	if len(m.to) == 0 || s.hasBackupVariable() {
 		return nil
 	}
 	var dirs []string
 	for _, to := range m.to {
 		switch dir := directoryOf(to); {
-		case isInsideOldTarget(dir): // It does not exist until the member has created it.
+		case isInsideOldTarget(dir): // It may not exist yet.
 			dirs = append(dirs, filepath.Dir(dir))
 		case dir != "":
 			dirs = append(dirs, dir)
@@ -245,9 +252,9 @@ func (s setup) followBackup(ctx context.Context, out Printer, theirs []string) (
 }
 
 // followBackupOf is like followBackup for "kvd member rejoin", and asks the members for their targets.
-// It reports whether it has changed the configuration.
+// It reports whether it has changed the configuration or, without a file, whether the targets need no change.
 func (r *rejoin) followBackupOf(ctx context.Context, c *config.Config, members []member.Member) bool {
-	if c.File == "" || len(c.Backup.Targets) == 0 {
+	if len(c.Backup.Targets) == 0 {
 		return false
 	}
 	o := &Options{ConfigFile: c.File, NoStart: r.service == nil}
@@ -255,6 +262,11 @@ func (r *rejoin) followBackupOf(ctx context.Context, c *config.Config, members [
 	for _, other := range s.surveyOthers(ctx, localState{}, members) {
 		if other.PeerStatus == nil {
 			continue
+		}
+		if c.File == "" {
+			return slices.EqualFunc(c.Backup.Targets, other.PeerStatus.Backup, func(own, theirs string) bool {
+				return target.DisplayURL(own) == target.DisplayURL(theirs)
+			})
 		}
 		if err := checkAdoptable(ctx, c.Backup.Targets, other.PeerStatus.Backup, other.Report.Cluster); err != nil {
 			r.Printf("Warning: this host does not adopt the backup target of %s: %v.", other, err)

@@ -11,13 +11,9 @@ import (
 	"slices"
 	"time"
 
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	clientv3 "go.etcd.io/etcd/client/v3"
-
 	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
 	"kvd/internal/backup/target"
-	"kvd/internal/base/clock"
 	"kvd/internal/base/prose"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
@@ -58,9 +54,6 @@ const restoredFile = "kvd/restored-from"
 const restoredRevisionFile = "kvd/restored-revision"
 
 func (s Source) record() string { return fmt.Sprintf("%q %q %s\n", s.Name, s.Selection, s.Replace) }
-
-// removalTimeout limits the removal of a replaced cluster's members.
-const removalTimeout = time.Minute
 
 // restoration runs "kvd cluster recover --from".
 type restoration struct {
@@ -111,7 +104,7 @@ func (r *restoration) plan(ctx context.Context) (action, error) {
 				`run "kvd cluster recover" without --from`, err, text)
 		}
 		r.Printf("Note: %s. Nothing is restored now.", text)
-		return r.recovery.run, nil
+		return r.resume, nil
 	}
 	dir := r.data.layout.Paths().Member
 	if info, err := os.Lstat(dir); err == nil && (!info.IsDir() || datadir.IsMountPoint(dir)) {
@@ -127,6 +120,9 @@ func (r *restoration) planSettings() error {
 	given := slices.ContainsFunc([]string{"initial-advertise-peer-urls", "listen-peer-urls", "listen-client-urls"}, r.config.Given)
 	data, _ := vfs.Glob(filepath.Join(r.data.path, "member*")) // This includes data that was set aside.
 	if !given && len(data) == 0 {
+		if r.config.path == "" {
+			return errNoConfigFile
+		}
 		r.fresh = true
 		if err := r.options.findAddress(r.Console, true); err != nil {
 			return err
@@ -160,8 +156,8 @@ func (r *restoration) decide(f recoveryFacts) error {
 	switch {
 	case live && !l.running && l.isIntactMemberOf(s.Report):
 		return fmt.Errorf("nothing was changed: %s has quorum in cluster %s, and this host's member is stopped; "+
-			"start it (systemctl start %s); to discard that cluster, then add --replace=%[2]s",
-			s, s.Report.Cluster, f.unit)
+			"start it%s; to discard that cluster, then add --replace=%[2]s",
+			s, s.Report.Cluster, f.howToStart)
 	case live && !mayShutDown:
 		return fmt.Errorf("nothing was changed: %s has quorum in cluster %s, without this host; "+
 			"to join that cluster, %s; to discard it, run this command on that host with --replace=%[2]s",
@@ -295,11 +291,15 @@ func (r *restoration) showPlan(ctx context.Context, contents offline.Contents) {
 	if r.removesOthers() {
 		r.Printf("  - shut down the running cluster %s, by removing its other members", r.local.cluster)
 	}
+	stop, start := "stop the service, and ", ", and start the service"
+	if r.config.path == "" {
+		stop, start = "", ""
+	}
 	if r.data.has("member") {
-		r.Printf("  - stop the service, and move this host's data aside to %s…", filepath.Join(r.data.path, bootstrap.AsidePrefix))
+		r.Printf("  - %smove this host's data aside to %s…", stop, filepath.Join(r.data.path, bootstrap.AsidePrefix))
 	}
 	revision := max(contents.Revision, restore.FirstRevision)
-	r.Printf("  - restore revision %d as a new single-member cluster, and start the service", revision)
+	r.Printf("  - restore revision %d as a new single-member cluster%s", revision, start)
 	if r.createsCA() {
 		r.Printf("  - create a new CA, so that clients need new certificates")
 	}
@@ -385,6 +385,9 @@ func (r *restoration) replace(ctx context.Context, path string, contents offline
 		return err
 	}
 	r.Printf("Restored cluster %s. Clients see revision %d, and all earlier revisions as compacted.", made.Cluster, made.Revision)
+	if r.hasBackupVariable() {
+		r.backup.askForBackupVariable(r)
+	}
 	return nil
 }
 
@@ -398,48 +401,8 @@ func (r *restoration) writeSettings(ctx context.Context) error {
 		return err
 	}
 	// A value from the environment cannot be changed here, and does no harm to a restored member.
-	if missing, _ := r.config.Diff([]config.Setting{existingState}, config.Overwrite); len(missing) > 0 {
+	if missing, _ := r.config.Diff([]config.Setting{existingState}, config.Overwrite); len(missing) > 0 && r.config.path != "" {
 		return r.config.write(bootstrappedComment, missing...)
 	}
 	return nil
-}
-
-// removeOthers shuts the old cluster down on the other hosts by removing their members. A removed
-// member exits and cannot start again. The members that are down go first, so that the rest keep
-// their quorum.
-func (r *restoration) removeOthers(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, removalTimeout)
-	defer cancel()
-	current, err := r.runningMembers(ctx) // A host may have joined since the plan was made.
-	if err != nil {
-		return fmt.Errorf("list the members of the old cluster: %w", err)
-	}
-	others := survey.MembersOf(current).Without(r.local.id)
-	running := r.others.RunningIn(r.local.cluster).IDs()
-	down := others.Where(func(m survey.Member) bool { return !slices.Contains(running, m.ID) })
-	up := others.Where(func(m survey.Member) bool { return slices.Contains(running, m.ID) })
-	for _, m := range slices.Concat(down, up) {
-		if err := r.removeFromOldCluster(ctx, m.ID); err != nil {
-			return fmt.Errorf("remove member %s (%s) from the old cluster: %w", m.Name, m.ID, err)
-		}
-		r.Printf("Removed member %s from the old cluster.", m.Label())
-	}
-	return nil
-}
-
-// removeFromOldCluster removes a member. It retries until ctx is done, because the removal of a leader
-// causes an election, during which the next removal fails.
-func (r *restoration) removeFromOldCluster(ctx context.Context, id member.ID) (err error) {
-	// Once ctx is done, the result is the error of the last attempt.
-	_ = clock.Backoff{Delay: time.Second}.Retry(ctx, func(time.Duration) (bool, error) {
-		err = r.member.call(ctx, func(ctx context.Context, c *clientv3.Client) error {
-			_, err := c.MemberRemove(ctx, uint64(id))
-			return err
-		})
-		if errors.Is(err, rpctypes.ErrMemberNotFound) {
-			err = nil
-		}
-		return err != nil && !errors.Is(err, rpctypes.ErrPermissionDenied), nil
-	})
-	return err
 }

@@ -63,12 +63,12 @@ type recoveryFacts struct {
 	newestData  revisionHolder
 	laterBackup string // see restoration.newerBackup
 
-	unit, dataDir, howToJoin string // for messages
+	howToStart, dataDir, howToJoin string // for messages
 }
 
 // observe surveys the members that this host knows, and the given ones.
 func (r *recovery) observe(ctx context.Context, l localState, more []member.Member) recoveryFacts {
-	f := recoveryFacts{local: l, unit: r.service.unit, howToJoin: r.joinAdvice(l), dataDir: r.data.path}
+	f := recoveryFacts{local: l, howToStart: r.startAdvice(), howToJoin: r.joinAdvice(l), dataDir: r.data.path}
 	if len(l.members) == 0 { // initial-cluster may list hosts that have left, and now belong to other clusters.
 		more = slices.Concat(r.configuredMembers(), more)
 	}
@@ -132,7 +132,7 @@ func (f recoveryFacts) decideRecovery() error {
 	switch objection, s := (survey.Survivor{Observer: self, Removed: l.removed, Log: l.log}).Objection(f.others); {
 	case objection == survey.IsLive && l.isIntactMemberOf(s.Report):
 		return fmt.Errorf(`nothing was changed: the cluster is alive, because %s has quorum; `+
-			`if this member is down, start it (systemctl start %s), and if it does not start, %s`, s, f.unit, f.howToJoin)
+			`if this member is down, start it%s, and if it does not start, %s`, s, f.howToStart, f.howToJoin)
 	case objection == survey.IsLive:
 		return fmt.Errorf("nothing was changed: %s has quorum in cluster %s, without this host; to join that cluster, %s",
 			s, s.Report.Cluster, f.howToJoin)
@@ -145,8 +145,8 @@ func (f recoveryFacts) decideRecovery() error {
 			`run "kvd cluster recover" on that host, or stop kvd there to give up its writes`, s)
 	case objection == survey.RestoresQuorum:
 		return fmt.Errorf(`nothing was changed: this member and the running members are a quorum; `+
-			`start this member if it is down (systemctl start %s), and run "kvctl doctor"; `+
-			`if a member cannot work, stop it and run this command on the host of an intact one`, f.unit)
+			`start this member if it is down%s, and run "kvctl doctor"; `+
+			`if a member cannot work, stop it and run this command on the host of an intact one`, f.howToStart)
 	case f.localQuorum != nil:
 		return f.localQuorum
 	case objection != "":

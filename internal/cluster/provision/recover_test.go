@@ -294,3 +294,16 @@ func TestRecoveryActsOnlyOnPresentEvidence(t *testing.T) {
 		})
 	}
 }
+
+// A member never creates the root of its target.
+func TestNewBackupDirectoryIsCreatedInsideAMountedTarget(t *testing.T) {
+	old := t.TempDir()
+	dir := filepath.Join(old, "restored-20270102T030405Z")
+	testkit.Must(t, makeBackupDir(t.Context(), service{}, dir, old))
+	if _, err := os.Stat(dir); err == nil {
+		t.Error("the directory was created on storage that is not mounted")
+	}
+	testkit.Must(t, os.WriteFile(filepath.Join(old, "kvd-backup.json"), nil, 0o600))
+	testkit.Must(t, makeBackupDir(t.Context(), service{}, dir, old))
+	testkit.Value(os.Stat(dir))(t)
+}

@@ -40,8 +40,11 @@ type reset struct {
 	certificates []string // the directories to move aside with the data
 }
 
-// Reset runs "kvd cluster reset". It uses only ConfigFile, Yes and NoStart of the options.
+// Reset runs "kvd cluster reset". It uses only ConfigFile, Environ, Yes and NoStart of the options.
 func Reset(ctx context.Context, o *Options, c Console) error {
+	if err := o.adaptToHost(); err != nil {
+		return PlanError{err}
+	}
 	observe := func(ctx context.Context, s setup) (observation, error) { return observeReset(ctx, s) }
 	return (&command{Console: c, options: o, isReset: true, observe: observe}).run(ctx)
 }
@@ -215,6 +218,10 @@ func (r *reset) verify(context.Context) error {
 	if r.data.Root != nil && wal.Exists(r.data.layout.Paths().Log) {
 		return fmt.Errorf("a member was started in %s during the reset; stop it, and run this command again", r.data.path)
 	}
-	r.Printf("This host is no longer in a cluster. Next: kvd cluster create, or kvd cluster join TOKEN")
+	next := "kvd cluster create, or kvd cluster join TOKEN"
+	if r.config.path == "" {
+		next = "kvd member rejoin"
+	}
+	r.Printf("This host is no longer in a cluster. Next: %s", next)
 	return nil
 }
