@@ -4,12 +4,14 @@ x-member: &member
   command: [kvd]
   user: "65532:65532"
   read_only: true
+  tmpfs: ["/run/kvd:uid=65532,mode=700"]
   cap_drop: [ALL]
   restart: unless-stopped
   stop_grace_period: 30s
   secrets: [root-password]
   healthcheck:
-    test: [CMD, kvctl, auth, status] # Needs a quorum but, unlike "endpoint health", no password.
+    # This needs a quorum but, unlike "endpoint health", no password.
+    test: [CMD, kvctl, "--endpoints=https://127.0.0.1:2379", auth, status]
     interval: 5s
     start_period: 1m
 
@@ -30,7 +32,11 @@ x-environment: &environment
   KVD_PEER_CLIENT_CERT_AUTH: "true"
   # Addresses change, so the peer CA alone identifies a member.
   KVD_PEER_SKIP_CLIENT_SAN_VERIFICATION: "true"
-  KVCTL_CACERT: /tls/server/ca.crt
+  KVD_BACKUP: ${KVD_BACKUP:-file:///var/backups/kvd}
+  KVD_LOCAL_SOCKET: /run/kvd/kvd.sock
+  KVD_SYSTEM_USERS: 65532=root
+  SSL_CERT_FILE: /tls/server/ca.crt # Unlike KVCTL_CACERT, this lets kvctl use the local socket.
+  TMPDIR: /var/lib/etcd # Reading a backup needs space for a copy of the database.
 
 services:
   kvd1:
@@ -40,8 +46,9 @@ services:
       KVD_NAME: kvd1
       KVD_ADVERTISE_CLIENT_URLS: https://kvd1:2379
       KVD_INITIAL_ADVERTISE_PEER_URLS: https://kvd1:2380
-    ports: ["127.0.0.1:2379:2379"]
-    volumes: ["kvd1:/var/lib/etcd", "./secrets/server:/tls/server:ro", "./secrets/peer:/tls/peer:ro"]
+      KVD_LISTEN_UI_URLS: https://0.0.0.0:2382
+    ports: ["127.0.0.1:2379:2379", "127.0.0.1:2382:2382"]
+    volumes: ["kvd1:/var/lib/etcd", "backup:/var/backups/kvd", "./secrets/server:/tls/server:ro", "./secrets/peer:/tls/peer:ro"]
   kvd2:
     <<: *member
     environment:
@@ -50,7 +57,7 @@ services:
       KVD_ADVERTISE_CLIENT_URLS: https://kvd2:2379
       KVD_INITIAL_ADVERTISE_PEER_URLS: https://kvd2:2380
     ports: ["127.0.0.1:22379:2379"]
-    volumes: ["kvd2:/var/lib/etcd", "./secrets/server:/tls/server:ro", "./secrets/peer:/tls/peer:ro"]
+    volumes: ["kvd2:/var/lib/etcd", "backup:/var/backups/kvd", "./secrets/server:/tls/server:ro", "./secrets/peer:/tls/peer:ro"]
   kvd3:
     <<: *member
     environment:
@@ -59,12 +66,13 @@ services:
       KVD_ADVERTISE_CLIENT_URLS: https://kvd3:2379
       KVD_INITIAL_ADVERTISE_PEER_URLS: https://kvd3:2380
     ports: ["127.0.0.1:32379:2379"]
-    volumes: ["kvd3:/var/lib/etcd", "./secrets/server:/tls/server:ro", "./secrets/peer:/tls/peer:ro"]
+    volumes: ["kvd3:/var/lib/etcd", "backup:/var/backups/kvd", "./secrets/server:/tls/server:ro", "./secrets/peer:/tls/peer:ro"]
 
 volumes:
   kvd1:
   kvd2:
   kvd3:
+  backup:
 
 secrets:
   root-password:

@@ -20,7 +20,8 @@ data:
   KVD_PEER_CLIENT_CERT_AUTH: "true"
   # Addresses change, so the peer CA alone identifies a member.
   KVD_PEER_SKIP_CLIENT_SAN_VERIFICATION: "true"
-  KVCTL_CACERT: /tls/server/ca.crt
+  SSL_CERT_FILE: /tls/server/ca.crt # Unlike KVCTL_CACERT, this lets kvctl use the local socket.
+  TMPDIR: /var/lib/etcd # Reading a backup needs space for a copy of the database.
 ---
 apiVersion: v1
 kind: Service
@@ -70,15 +71,24 @@ spec:
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
               podAffinityTerm: {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {app: kvd}}}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: {matchLabels: {app: kvd}}
       containers:
         - name: kvd
           image: localhost/kvd:example
           command: [kvd]
-          envFrom: [{configMapRef: {name: kvd}}]
+          envFrom:
+            - configMapRef: {name: kvd}
+            - secretRef: {name: kvd-backup, optional: true} # KVD_BACKUP and the bucket's credentials
           env:
             - {name: KVD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: KVD_ADVERTISE_CLIENT_URLS, value: "https://$(KVD_NAME).kvd-members.kvd.svc:2379"}
             - {name: KVD_INITIAL_ADVERTISE_PEER_URLS, value: "https://$(KVD_NAME).kvd-members.kvd.svc:2380"}
+            - {name: KVD_LOCAL_SOCKET, value: /run/kvd/kvd.sock}
+            - {name: KVD_SYSTEM_USERS, value: 65532=root}
           startupProbe: {httpGet: {path: /livez, port: 2381}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 120}
           livenessProbe: {httpGet: {path: /livez, port: 2381}, periodSeconds: 10, timeoutSeconds: 10, failureThreshold: 6}
           readinessProbe: {httpGet: {path: /readyz, port: 2381}, periodSeconds: 5, timeoutSeconds: 5}
@@ -91,10 +101,12 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /var/lib/etcd}
+            - {name: socket, mountPath: /run/kvd}
             - {name: root-password, mountPath: /secrets}
             - {name: server-tls, mountPath: /tls/server}
             - {name: peer-tls, mountPath: /tls/peer}
       volumes:
+        - {name: socket, emptyDir: {}}
         - {name: root-password, secret: {secretName: kvd-root-password, defaultMode: 0440}}
         - {name: server-tls, secret: {secretName: kvd-server-tls, defaultMode: 0440}}
         - {name: peer-tls, secret: {secretName: kvd-peer-tls, defaultMode: 0440}}

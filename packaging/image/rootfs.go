@@ -59,6 +59,7 @@ func (r release) rootFS(arch string) ([]entry, error) {
 	entries := []entry{
 		// Any user may create a data directory, also in a volume that inherits this mode.
 		directory(workDir, 0o1777),
+		directory("/var/backups/kvd", 0o1777), // A new volume copies the mode of its mount point.
 		directory("/tmp", 0o1777),
 		file("/etc/ssl/certs/ca-certificates.crt", 0o644, rootCertificates()),
 		file("/etc/passwd", 0o644, []byte(users)),

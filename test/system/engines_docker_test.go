@@ -9,13 +9,18 @@ var composeServices = []string{"kvd1", "kvd2", "kvd3"}
 
 type composeHost struct{ engineHost }
 
-// compose runs a script beside the Compose file. Compose 1 is a separate program.
+// compose runs a script beside the Compose file.
 func (h composeHost) compose(script string) string {
 	h.t.Helper()
+	return h.run(inExamples + h.forVersion(script))
+}
+
+// forVersion adapts a script to Compose 1, which is a separate program.
+func (h composeHost) forVersion(script string) string {
 	if h.os.name == debian12.name {
-		script = strings.ReplaceAll(script, "docker compose", "docker-compose")
+		return strings.ReplaceAll(script, "docker compose", "docker-compose")
 	}
-	return h.run(inExamples + script)
+	return script
 }
 
 // inspectService returns a script that prints a template for the container of a service.
@@ -33,7 +38,8 @@ func (h composeHost) awaitSecured() {
 	h.t.Helper()
 	for _, service := range composeServices {
 		h.waitFor(inspectService(service, "{{.State.Health.Status}}"), "healthy")
-		h.expect("! docker exec $("+inspectService(service, "{{.Id}}")+") kvctl get greeting", anonymousRejected)
+		endpoint := "$(" + inspectService(service, "{{.Config.Env}}") + ` | grep -oP 'ADVERTISE_CLIENT_URLS=\K[^] ]+')`
+		h.expect("! docker exec $("+inspectService(service, "{{.Id}}")+") kvctl get greeting --endpoints="+endpoint, anonymousRejected)
 	}
 }
 
@@ -50,12 +56,14 @@ func (h composeHost) loseVolume(remove string) {
 	h.waitFor(inExamples+"curl -sS --cacert secrets/server/ca.crt https://127.0.0.1:22379/readyz?verbose", "non_learner ok")
 }
 
-func TestEngineDockerRunsTheComposeFile(t *testing.T) {
+func TestEngineDockerRunsTheComposeFile(t *testing.T) { withEachCompose(t, testComposeFile) }
+
+func withEachCompose(t *testing.T, test func(composeHost)) {
 	t.Run("Compose 1", func(t *testing.T) {
-		testComposeFile(composeHost{newEngineHost(t, debian12, "docker.io", "docker-compose", "make")})
+		test(composeHost{newEngineHost(t, debian12, "docker.io", "docker-compose", "make")})
 	})
 	t.Run("Compose 2", func(t *testing.T) {
-		testComposeFile(composeHost{newEngineHost(t, debian13, "docker.io", "docker-cli", "docker-compose", "make")})
+		test(composeHost{newEngineHost(t, debian13, "docker.io", "docker-cli", "docker-compose", "make")})
 	})
 }
 

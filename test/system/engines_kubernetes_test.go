@@ -18,7 +18,7 @@ func (h kubernetesHost) awaitSecured() {
 	h.run(kubectl + "rollout status statefulset/kvd --timeout=3m")
 	for _, pod := range pods {
 		h.waitFor(kubectl+"get pod "+pod, "1/1", "Running")
-		h.expect("! "+kubectl+"exec "+pod+" -- kvctl get greeting", anonymousRejected)
+		h.expect("! "+kubectl+"exec "+pod+" -- kvctl --endpoints=https://127.0.0.1:2379 get greeting", anonymousRejected)
 	}
 }
 
@@ -52,11 +52,17 @@ func (h kubernetesHost) deploy() {
 	h.awaitSecured()
 }
 
-func TestEngineKubernetesRunsTheManifest(t *testing.T) {
+func newKubernetesHost(t *testing.T) kubernetesHost {
+	t.Helper()
 	h := kubernetesHost{newEngineHost(t, debian12, "containerd", "containernetworking-plugins", "iptables", "busybox-static")}
 	h.logOnFailure(kubectl + "get pods,pvc,events; " + kubectl + "logs -l app=kvd --prefix --tail=40")
 	h.run("systemctl start kvd && /source/test/system/testdata/start-kubernetes")
 	t.Log(h.run("kubectl get nodes -o wide"))
+	return h
+}
+
+func TestEngineKubernetesRunsTheManifest(t *testing.T) {
+	h := newKubernetesHost(t)
 	h.step("the cluster starts and rejects an anonymous read", h.deploy)
 	h.step("the pods meet the restricted Pod Security Standard", func() {
 		if out := h.run("kubectl label namespace kvd pod-security.kubernetes.io/enforce=restricted"); strings.Contains(out, "Warning") {

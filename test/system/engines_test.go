@@ -78,8 +78,13 @@ func goDirectory(t *testing.T, variable string) string {
 // guideBlock returns the only shell block of the container guide that contains part, as a script that stops at an error.
 func (h engineHost) guideBlock(part string) string {
 	h.t.Helper()
+	return "set -e; " + h.shellBlock("kubernetes.md", part)
+}
+
+func (h engineHost) shellBlock(guide, part string) string {
+	h.t.Helper()
 	var found []string
-	for _, rest := range strings.Split(testkit.Read(h.t, "../../docs/guides/kubernetes.md"), "```sh\n")[1:] {
+	for _, rest := range strings.Split(testkit.Read(h.t, "../../docs/guides/"+guide), "```sh\n")[1:] {
 		if block, _, _ := strings.Cut(rest, "```"); strings.Contains(block, part) {
 			found = append(found, block)
 		}
@@ -87,7 +92,7 @@ func (h engineHost) guideBlock(part string) string {
 	if len(found) != 1 {
 		h.t.Fatalf("%d blocks of the guide contain %q, want 1", len(found), part)
 	}
-	return "set -e; " + found[0]
+	return found[0]
 }
 
 // logOnFailure logs the output of a script if the test fails.

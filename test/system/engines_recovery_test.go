@@ -1,0 +1,220 @@
+package system
+
+import (
+	"regexp"
+	"strings"
+	"testing"
+
+	"kvd/internal/testkit"
+	"kvd/test/oracle"
+)
+
+// examplesWithoutBackup is the commit of 1.14.0, whose examples have neither a backup nor a local socket.
+const examplesWithoutBackup = "622f14ad"
+
+// withOldExamples runs deploy with the files of examplesWithoutBackup, and then puts the current ones back.
+func (h engineHost) withOldExamples(deploy func()) {
+	for _, name := range []string{"compose.yaml", "kubernetes.yaml", "create-secrets"} {
+		path := "packaging/containers/" + name
+		h.write("/root/old", testkit.Output(h.t, "git", "show", examplesWithoutBackup+":"+path))
+		h.run("cat /root/old >/srv/kvd/" + path)
+	}
+	deploy()
+	h.run(inExamples + "cp /source/packaging/containers/*.yaml /source/packaging/containers/create-secrets .")
+}
+
+// recipe returns the only shell block of the recovery guide that contains part.
+func (h engineHost) recipe(part string) string {
+	h.t.Helper()
+	return h.shellBlock("container-recovery.md", part)
+}
+
+// confirming returns a command that runs a script at a terminal, and answers its prompt.
+func (h engineHost) confirming(script string) string {
+	h.write("/root/recipe", script)
+	return `rm -f /root/screen; { until grep -qsiE 'y/n|type .?yes|Script done' /root/screen; do sleep 0.2; done; echo yes
+		until grep -qs 'Script done' /root/screen; do sleep 0.2; done; } | script -qefc 'sh /root/recipe' /root/screen`
+}
+
+// exampleCluster checks the outcome of recipes under either engine.
+type exampleCluster struct {
+	engineHost
+	members []string
+	exec    func(member string) string // begins a command that runs in a member's container
+}
+
+func (c exampleCluster) kvctl(args string) string { return c.exec(c.members[0]) + "kvctl " + args }
+
+// putAndAwaitBackup sets app/color, and waits until a target has the value.
+func (c exampleCluster) putAndAwaitBackup(color, target string) {
+	c.t.Helper()
+	c.waitFor(c.kvctl("put app/color "+color), "OK")
+	c.waitFor(c.kvctl("get app/color --backup "+target), color)
+}
+
+// expectOneCluster checks that all members are voters of one cluster, in which app/color has a value.
+func (c exampleCluster) expectOneCluster(color string) {
+	c.t.Helper()
+	for _, member := range c.members {
+		c.waitFor(c.exec(member)+"kvctl get app/color", color)
+		c.waitFor(c.exec(member)+"kvctl member list | grep -c 'started.*false$' | sed s/^/voters=/", "voters=3")
+	}
+}
+
+func (c exampleCluster) expectPasswordReset(script string) {
+	c.t.Helper()
+	c.run(inExamples + "mv secrets/root-password /root/old-password; " + script)
+	login := c.kvctl("--endpoints=https://127.0.0.1:2379 --user=root get app/color <")
+	c.expect(login+"secrets/root-password", "app/color")
+	c.expectFailure(1, login+"/root/old-password || exit 1", "authentication failed")
+}
+
+const signIn = "curl -sS -H 'Content-Type: application/json' "
+
+func TestEngineDockerFollowsTheRecoveryGuide(t *testing.T) { withEachCompose(t, testComposeRecipes) }
+
+func testComposeRecipes(h composeHost) {
+	h.logOnFailure(inExamples + "docker ps -a; docker-compose logs --tail=25")
+	c := exampleCluster{h.engineHost, composeServices, func(member string) string {
+		return inExamples + "docker exec -i $(" + inspectService(member, "{{.Id}}") + ") "
+	}}
+	target := "file:///var/backups/kvd"
+	atTerminal := func(script string) string { return h.compose(h.confirming(h.forVersion(script))) }
+	startMembers := func(survivor, color string) {
+		h.expectNot(inExamples+"survivor="+survivor+"\n"+h.forVersion(h.recipe("for member in kvd1")), "this host's backup target")
+		h.awaitSecured()
+		c.expectOneCluster(color)
+	}
+	restore := func(flags string) {
+		out := atTerminal(strings.Replace(h.recipe("survivor=kvd1"), "file:///var/backups/kvd", target+flags, 1))
+		line := regexp.MustCompile(`KVD_BACKUP=\S+`).FindString(out)
+		h.compose("echo " + line + " >>.env")
+		_, target, _ = strings.Cut(line, "=")
+	}
+	h.step("a cluster from the old file adopts the new one without losing a write", func() {
+		h.run("docker load -i " + h.archive + " && docker tag " + h.image + " localhost/kvd:example")
+		h.withOldExamples(func() { h.compose("./create-secrets && docker compose up -d") })
+		h.awaitSecured()
+		writer := h.startWriter("127.0.0.1", "https://127.0.0.1:2379", "https://127.0.0.1:22379", "https://127.0.0.1:32379")
+		h.compose(h.guideBlock("for member in"))
+		h.awaitSecured()
+		writer.expectNoLoss(h.t)
+		c.putAndAwaitBackup("blue", target)
+		h.waitFor(c.kvctl("--user=root status <secrets/root-password"), "healthy:", "backup: up to date")
+	})
+	h.step("a deleted key is restored", func() {
+		h.run(c.kvctl("del app/color"))
+		atTerminal(h.recipe("exec kvd1 kvd restore"))
+		c.expectOneCluster("blue")
+	})
+	h.step("the root password is reset", func() { c.expectPasswordReset(h.forVersion(h.recipe("kvd1 kvctl user passwd"))) })
+	h.step("root signs in to the web UI", func() {
+		h.expect(inExamples+signIn+`--cacert secrets/server/ca.crt https://127.0.0.1:2382/api/sign-in \
+			-d '{"user": "root", "password": "'$(cat secrets/root-password)'"}'`, `"session"`)
+	})
+	h.step("a healthy cluster is not recovered", func() {
+		h.expectFailure(1, inExamples+h.forVersion(h.recipe("survivor=kvd3")), "(healthy)")
+		c.expectOneCluster("blue")
+	})
+	h.step("the cluster recovers from two lost volumes", func() {
+		h.compose("docker compose rm -sf kvd1 kvd2 && docker volume rm containers_kvd1 containers_kvd2")
+		h.waitFor(inspectService("kvd3", "{{.State.Health.Status}}"), "unhealthy")
+		h.waitFor(c.exec("kvd3")+"kvctl status", "NO QUORUM")
+		atTerminal(h.recipe("survivor=kvd3"))
+		startMembers("kvd3", "blue")
+		c.putAndAwaitBackup("green", target)
+	})
+	h.step("the cluster is restored, and empty members that start too early form no second one", func() {
+		h.compose("docker compose down && docker volume rm containers_kvd1 containers_kvd2 containers_kvd3 && rm .env")
+		restore("")
+		h.compose("docker compose up -d kvd2 kvd3")
+		for _, service := range []string{"kvd2", "kvd3"} {
+			h.waitFor(inspectService(service, "{{gt .RestartCount 0}}"), "true")
+		}
+		h.compose("docker compose stop")
+		startMembers("kvd1", "green")
+		c.putAndAwaitBackup("yellow", target)
+	})
+	h.step("the restored cluster is rolled back", func() {
+		h.run(c.kvctl("del app/color"))
+		c.putAndAwaitBackup("black", target)
+		restore(" --before 'deleted app/'")
+		startMembers("kvd1", "yellow")
+		c.putAndAwaitBackup("white", target)
+	})
+}
+
+// startBucket serves the bucket "backups" in the host's network, and returns the variables that the guide asks for.
+func (h kubernetesHost) startBucket() string {
+	h.t.Helper()
+	address := h.network.Address + ":9000"
+	h.write("/srv/s3", testkit.Read(h.t, oracle.S3(h.t).Path))
+	h.run("chmod +x /srv/s3 && mkdir -p /srv/objects/backups /srv/about && " +
+		"systemd-run /srv/s3 --access key --secret secret --region test --port " + address + " posix --sidecar /srv/about /srv/objects")
+	return "bucket='s3://backups/kvd?endpoint=http://" + address + "&region=test' key_id=key secret_key=secret; "
+}
+
+func TestEngineKubernetesFollowsTheRecoveryGuide(t *testing.T) {
+	h := newKubernetesHost(t)
+	prelude := inExamples + h.recipe("stop_all() {")
+	c := exampleCluster{h.engineHost, pods, func(pod string) string { return prelude + "k exec -i " + pod + " -- " }}
+	const target = `"$(target)"`
+	follow := func(part, color string) {
+		h.run(prelude + h.recipe(part))
+		h.run(prelude + part + "\n" + h.recipe("for n in"))
+		h.awaitSecured()
+		c.expectOneCluster(color)
+	}
+	loseVolumes := func(lost ...string) {
+		for _, pod := range lost {
+			h.run(kubectl + "delete pvc/data-" + pod + " pod/" + pod)
+			h.waitFor(kubectl+"get pvc data-"+pod, "Bound")
+		}
+		h.waitFor(kubectl+"get pods | grep -c 0/1 | sed s/^/unready=/", "unready=3")
+	}
+	h.step("a cluster from the old manifest adopts the new one without losing a write", func() {
+		bucket := h.startBucket()
+		h.withOldExamples(h.deploy)
+		h.run("kubectl label namespace kvd pod-security.kubernetes.io/enforce=restricted")
+		writer := h.startWriter("kvd.kvd.svc", h.exposeMembers()...)
+		h.run(inExamples + h.guideBlock("kubectl replace") + h.guideBlock("kubernetes.yaml &&"))
+		h.run(bucket + h.guideBlock("generic kvd-backup"))
+		h.awaitSecured()
+		writer.expectNoLoss(h.t)
+		h.expect(kubectl+"get configmap kvd -o yaml", "STATE: existing")
+		c.putAndAwaitBackup("blue", target)
+	})
+	h.step("the pods ask for separate nodes and zones, but run on one node without a zone", func() {
+		h.expect(kubectl+"get pod kvd-0 -o yaml", "topologyKey: kubernetes.io/hostname", "topologyKey: topology.kubernetes.io/zone")
+	})
+	h.step("the certificate has the pods' full names", func() {
+		h.waitFor(c.kvctl("--endpoints=https://kvd-1.kvd-members.kvd.svc.cluster.local:2379 get greeting"), anonymousRejected)
+	})
+	h.step("a deleted key is restored", func() {
+		h.run(c.kvctl("del app/color"))
+		h.run(h.confirming(prelude + h.recipe("-- kvd restore")))
+		c.expectOneCluster("blue")
+	})
+	h.step("the root password is reset", func() { c.expectPasswordReset(prelude + h.recipe("-- kvctl user passwd")) })
+	h.step("the link signs in to the web UI", func() {
+		h.write("/root/open-ui", prelude+h.recipe("port-forward"))
+		h.run("systemd-run -E HOME=/root -p StandardOutput=file:/root/ui sh /root/open-ui")
+		link := regexp.MustCompile(`(http://[^/]+)\S*[#=](\S+)`).FindStringSubmatch(h.waitFor("cat /root/ui", "Forwarding from"))
+		h.expect(signIn+link[1]+`/api/sign-in -d '{"link": "`+link[2]+`"}'`, `"session"`)
+	})
+	h.step("a healthy cluster is not recovered", func() {
+		h.expectFailure(1, prelude+h.recipe("survivor=2"), "1/1")
+		h.expectFailure(1, inExamples+"./run-as-pod kvd-0 kvd cluster recover --yes", "stop pod/kvd-0 first")
+		c.expectOneCluster("blue")
+	})
+	h.step("the cluster recovers from two lost volumes", func() {
+		loseVolumes("kvd-0", "kvd-1")
+		follow("survivor=2", "blue")
+		c.putAndAwaitBackup("green", target)
+	})
+	h.step("the cluster is restored", func() {
+		loseVolumes(pods...)
+		follow("survivor=0", "green")
+		c.putAndAwaitBackup("yellow", target)
+	})
+}
