@@ -137,7 +137,7 @@ func readEndpoints(files fs.FS) (endpoints []string, err error) {
 		for endpoint := range strings.FieldsSeq(strings.ReplaceAll(line, ",", " ")) {
 			address := strings.TrimSuffix(strings.TrimPrefix(endpoint, "https://"), "/")
 			if strings.Contains(address, "/") || !strings.Contains(address, ":") {
-				return nil, fmt.Errorf("%q does not have the form https://HOST:PORT", endpoint)
+				return nil, fmt.Errorf("%.100q does not have the form https://HOST:PORT", endpoint)
 			}
 			endpoints = append(endpoints, "https://"+address)
 		}

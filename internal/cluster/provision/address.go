@@ -7,11 +7,11 @@ import (
 	"net"
 	"net/netip"
 	"net/url"
-	"os"
 	"slices"
 	"strconv"
 	"strings"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/config"
 	"kvd/internal/transport/listen"
@@ -149,7 +149,7 @@ func defaultRouteAddress(found []string) string {
 	if len(found) > 0 && strings.Contains(found[0], ":") {
 		table = routesOfIPv6
 	}
-	text, err := os.ReadFile(table.path)
+	text, err := bounded.ReadFile(table.path)
 	if err != nil {
 		return ""
 	}

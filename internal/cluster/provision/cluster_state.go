@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"net/http"
 	"net/url"
-	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -17,6 +16,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/cluster/quorum"
 	"kvd/internal/cluster/survey"
@@ -245,11 +245,11 @@ func surveyMembers(ctx context.Context, c *config.Config) (*doctor.Cluster, erro
 // clientTLS returns a TLS client configuration that presents a certificate and trusts the CAs in
 // trustedFile.
 func clientTLS(certFile, keyFile, trustedFile string) (*tls.Config, error) {
-	cert, err := tls.LoadX509KeyPair(certFile, keyFile)
+	cert, err := bounded.LoadKeyPair(certFile, keyFile)
 	if err != nil {
 		return nil, err
 	}
-	trusted, err := os.ReadFile(trustedFile)
+	trusted, err := bounded.ReadFile(trustedFile)
 	if err != nil {
 		return nil, err
 	}

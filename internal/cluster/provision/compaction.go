@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/config"
 	"kvd/internal/pki"
 )
@@ -23,7 +24,7 @@ func checkRetention(value string) error {
 		return nil
 	}
 	args := []string{"--config-file=" + os.DevNull, "--" + RetentionOption + "=" + value}
-	if _, err := config.LoadForTools(args, nil, os.ReadFile); err != nil {
+	if _, err := config.LoadForTools(args, nil, bounded.ReadConfig); err != nil {
 		return fmt.Errorf("--%s: %q is not a valid retention period; use a duration such as 1h or 30m", RetentionOption, value)
 	}
 	return nil

@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strings"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/config"
 	"kvd/internal/storage/vfs"
 )
@@ -57,7 +58,7 @@ func (f *configFile) isNew() bool {
 }
 
 func (f *configFile) load() (err error) {
-	if _, err := os.ReadFile(f.path); errors.Is(err, fs.ErrPermission) {
+	if _, err := bounded.ReadConfig(f.path); errors.Is(err, fs.ErrPermission) {
 		return withRootHint(err)
 	}
 	f.Config, err = f.parse(nil)
@@ -81,7 +82,7 @@ func (f *configFile) read() (fileTexts, error) {
 		return texts, nil
 	}
 	for _, path := range append([]string{f.path, f.ownPath()}, f.DropIns...) {
-		text, err := os.ReadFile(path)
+		text, err := bounded.ReadConfig(path)
 		switch {
 		case err == nil:
 			texts[path] = text

@@ -5,11 +5,11 @@ import (
 	"errors"
 	"fmt"
 	"net/url"
-	"os"
 	"slices"
 	"strings"
 	"time"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
 	"kvd/internal/pki"
@@ -108,7 +108,7 @@ func (m *migration) conflicts() (problems []error) {
 			"configure verified peer certificates first (docs/guides/tls.md)"))
 	default:
 		for _, file := range []string{peers.CertFile, peers.KeyFile, peers.TrustedCAFile} {
-			if _, err := os.ReadFile(file); err != nil {
+			if _, err := bounded.ReadFile(file); err != nil {
 				problems = append(problems, fmt.Errorf("cannot read the current peer TLS files, "+
 					"which stay in use during the migration: %w; "+
 					"only the service can read a systemd credential, so configure the file's path instead and restart the member", err))
@@ -137,7 +137,7 @@ func (m *migration) previousTrust() (pki.PreviousTrust, error) {
 		return b, nil
 	}
 	var err error
-	b.Members, err = os.ReadFile(m.config.PeerTLS.TrustedCAFile)
+	b.Members, err = bounded.ReadFile(m.config.PeerTLS.TrustedCAFile)
 	if err != nil || !m.managed {
 		return b, err
 	}
@@ -160,7 +160,7 @@ func (m *migration) install(signed *pki.Certificates) error {
 	if !m.plaintext {
 		name, text = pki.PreviousCertFile, nil
 		for _, file := range []string{m.config.PeerTLS.CertFile, m.config.PeerTLS.KeyFile} {
-			part, err := os.ReadFile(file)
+			part, err := bounded.ReadFile(file)
 			if err != nil {
 				return err
 			}

@@ -13,6 +13,7 @@ import (
 
 	"kvd/internal/backup"
 	"kvd/internal/backup/target"
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/clock"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
@@ -203,7 +204,7 @@ func (r *restoration) checkSourceUnchanged(ctx context.Context) error {
 		return nil
 	}
 	dir := r.data.layout.Paths().Member
-	text, _ := os.ReadFile(filepath.Join(dir, restoredRevisionFile))
+	text, _ := bounded.ReadFile(filepath.Join(dir, restoredRevisionFile))
 	latest := r.source.End(history)
 	_, end := history.Range()
 	restored, err := strconv.ParseInt(string(text), 10, 64)

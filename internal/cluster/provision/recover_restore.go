@@ -14,6 +14,7 @@ import (
 	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
 	"kvd/internal/backup/target"
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/prose"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
@@ -88,7 +89,7 @@ func (r *restoration) plan(ctx context.Context) (action, error) {
 		return nil, err
 	}
 	// The file is missing unless this command restored the member.
-	done, _ := os.ReadFile(filepath.Join(r.data.layout.Paths().Member, restoredFile))
+	done, _ := bounded.ReadFile(filepath.Join(r.data.layout.Paths().Member, restoredFile))
 	if string(done) == r.source.record() && r.local.id != 0 {
 		text := fmt.Sprintf("this command has already restored %s as cluster %s; "+
 			"to discard that cluster and restore again, use --replace=%[2]s", r.source.Name, r.local.cluster)
@@ -337,7 +338,7 @@ func (r *restoration) formerMembers(source offline.Contents) []member.ID {
 	if r.createsCA() {
 		return survey.MembersOf(source.Members).IDs()
 	}
-	certificate, _ := os.ReadFile(r.config.PeerTLS.CertFile) // A new host has none.
+	certificate, _ := bounded.ReadFile(r.config.PeerTLS.CertFile) // A new host has none.
 	own := pki.MemberIn(certificate)
 	if hasBuiltinCA := own != 0 || r.data.has(pki.KeysFile); !hasBuiltinCA {
 		return nil

@@ -12,6 +12,7 @@ import (
 	"slices"
 	"time"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/clock"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/client/apiclient/memberlist"
@@ -167,7 +168,7 @@ func describesMember(c *config.Config) bool {
 	if c.File == "" {
 		return false
 	}
-	file, err := config.LoadForTools([]string{"--config-file=" + c.File}, nil, os.ReadFile)
+	file, err := config.LoadForTools([]string{"--config-file=" + c.File}, nil, bounded.ReadConfig)
 	if err != nil {
 		return false
 	}

@@ -3,11 +3,11 @@ package provision
 import (
 	"fmt"
 	"io"
-	"os"
 	"strings"
 	"time"
 	"unicode"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/textfile"
 	"kvd/internal/pki"
 )
@@ -49,7 +49,7 @@ func separatesTokens(r rune) bool {
 func (s setup) offerToken(addresses []string, hosts int) (token pki.Token, validity string, err error) {
 	var key []byte
 	if !s.usesBuiltinCA() {
-		key, err = os.ReadFile(s.options.external.keyFile)
+		key, err = bounded.ReadFile(s.options.external.keyFile)
 	} else {
 		key, err = s.data.read(pki.TLSDirectory, pki.KeyFile)
 	}

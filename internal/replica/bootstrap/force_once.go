@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"os"
 	"path/filepath"
 	"slices"
@@ -18,6 +17,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/base/atomicfile"
+	"kvd/internal/base/bounded"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
@@ -47,7 +47,7 @@ type Recovery struct {
 
 // ReadRecovery returns the record of the member's recovery, which is empty if there is none.
 func (p Paths) ReadRecovery() (r Recovery, err error) {
-	text, err := os.ReadFile(filepath.Join(p.Own, recoveryFile))
+	text, err := bounded.ReadFile(filepath.Join(p.Own, recoveryFile))
 	if errors.Is(err, os.ErrNotExist) {
 		return r, nil
 	}
@@ -129,7 +129,7 @@ func (p Paths) readRequest() (ownURLs []string, _ error) {
 	}
 	defer file.Close()
 	isLocked := errors.Is(unix.Flock(int(file.Fd()), unix.LOCK_SH|unix.LOCK_NB), unix.EWOULDBLOCK)
-	text, err := io.ReadAll(file)
+	text, err := bounded.ReadAll(file, bounded.FileBytes)
 	urls, needsLock := strings.CutSuffix(string(text), whileLocked)
 	if needsLock && !isLocked {
 		return nil, abandoned
