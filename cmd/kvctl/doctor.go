@@ -53,6 +53,7 @@ func runDoctor(s *session, _ *cobra.Command) error {
 	d := newDiagnosis(doctor.Examine(ctx, client, v, doctor.Options{Hashes: true, CertificateFile: s.globals.cert}))
 	bar.Clear()
 	for i := range d {
+		d[i].Remedy = s.engine.Adapt(d[i].Remedy)
 		if s.globals.format != "json" {
 			d[i].Remedy = s.connection.addTo(d[i].Remedy)
 		}

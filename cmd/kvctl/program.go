@@ -14,6 +14,7 @@ import (
 	"kvd/internal/base/manual"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/client/subprocess"
+	"kvd/internal/doctor"
 )
 
 // program holds the standard streams, environment and global flags of one kvctl invocation. It must
@@ -27,7 +28,8 @@ type program struct {
 	terminal bool // errs is a terminal, so print hints instead of JSON log lines
 	grpcLog  func(grpclog.LoggerV2)
 	member   apiclient.LocalMember
-	tty      string // the path of the controlling terminal
+	engine   doctor.Engine // of the member that advice is about
+	tty      string        // the path of the controlling terminal
 
 	data       *dataInput      // nil unless the command reads data from in
 	connection connectionWords // for the commands that messages suggest
@@ -91,9 +93,9 @@ func (p *program) report(err error) int {
 		p.warnf("Warning: a server's %s\n", expiry) // On a terminal, the hint names it.
 	}
 	if e.Err != nil {
-		p.warnf("Error: %v\n", e.Err)
+		p.warnf("Error: %s\n", p.engine.Adapt(e.Err.Error()))
 	}
-	p.printHint(e.Hint)
+	p.printHint(p.engine.Adapt(e.Hint))
 	return e.Code
 }
 

@@ -103,6 +103,9 @@ func (p *program) prepare(cmd *cobra.Command, views ...view) (*session, error) {
 	s.ChoosePassword(p.passwordLine)
 	_, namesSocket := s.GivenSocket()
 	p.mayNameOtherCluster = !namesSocket && slices.ContainsFunc([]string{contextFlag, "endpoints", "discovery-srv"}, inherited.Changed)
+	if p.mayNameOtherCluster {
+		p.engine = "" // Those members need not run in containers.
+	}
 	p.hasExpiredCertificate = p.checkOwnCertificate(time.Now())
 	return s, nil
 }

@@ -1,6 +1,8 @@
 package system
 
-import "testing"
+import (
+	"testing"
+)
 
 func TestEngineDockerUsesTheImageAsEtcds(t *testing.T) {
 	h := newEngineHost(t, debian12, "docker.io", "docker-compose", "make")
@@ -29,7 +31,7 @@ func TestEngineDockerUsesTheImageAsEtcds(t *testing.T) {
 		)
 		start(bitnami)
 		h.expect("docker logs etcd", data, listen)
-		h.expect("docker exec etcd kvctl doctor", data, listen)
+		h.expect("docker exec etcd kvctl doctor", data, listen, "set KVD_BACKUP")
 		start(advised)
 		h.waitFor("kvctl --endpoints=127.0.0.1:2379 put greeting hello", "OK")
 		start(advised)
