@@ -24,3 +24,11 @@ func TestSuggestedCommandsNameTheSameUsers(t *testing.T) {
 		t.Errorf("the commands name %q, want %q", got, r.Users)
 	}
 }
+
+func TestSuggestedFlagsNameTheSameFiles(t *testing.T) {
+	flags := []string{`--cert=/my dir/CORP\svc.crt`, "--key=/etc/r&d.key", "--client-cert-auth"}
+	out := testkit.Value(exec.CommandContext(t.Context(), "sh", "-c", `printf '%s\n'`+flagLines(flags...)).Output())(t)
+	if string(out) != strings.Join(flags, "\n")+"\n" {
+		t.Errorf("got %q, want %q", out, flags)
+	}
+}

@@ -2,12 +2,15 @@ package main
 
 import (
 	"errors"
+	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/base/shell"
 	"kvd/internal/base/table"
 	"kvd/internal/doctor"
 	"kvd/internal/pki/adminclient"
@@ -165,4 +168,13 @@ func (o *exportOptions) exportMember(s *session, out adminclient.OutputDir) erro
 		"--trusted-ca-file="+out.Path("clients.crt"), "--client-cert-auth"))
 }
 
-func flagLines(flags ...string) string { return "  " + strings.Join(flags, " \\\n  ") + "\n" }
+// flagLines formats flags for a shell. It quotes their paths, which contain a user's name and directory.
+func flagLines(flags ...string) string {
+	lines := slices.Clone(flags)
+	for i, flag := range flags {
+		if name, value, _ := strings.Cut(flag, "="); filepath.IsAbs(value) {
+			lines[i] = name + "=" + shell.Quote(value)
+		}
+	}
+	return "  " + strings.Join(lines, " \\\n  ") + "\n"
+}

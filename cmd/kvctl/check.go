@@ -82,8 +82,8 @@ clients      50      200        500        1000
 func (o *checkOptions) checkPrefixEmpty(ctx context.Context, c *clientv3.Client) error {
 	resp, err := c.Get(ctx, o.prefix, clientv3.WithPrefix(), clientv3.WithLimit(1), clientv3.WithKeysOnly())
 	if err == nil && len(resp.Kvs) > 0 {
-		return cli.Failf(cli.ExitInvalidInput, "prefix %q has keys. Delete with 'kvctl del --prefix %s' first",
-			o.prefix, shell.Quote(o.prefix))
+		return cli.Failf(cli.ExitInvalidInput, "prefix %q has keys. Delete with %s first",
+			o.prefix, shell.Cite("kvctl", "del", "--prefix", o.prefix))
 	}
 	return err
 }

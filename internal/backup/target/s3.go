@@ -15,6 +15,8 @@ import (
 	"time"
 
 	"github.com/minio/minio-go/v7"
+
+	"kvd/internal/base/shell"
 )
 
 // bucket is a target in S3-compatible object storage. It uses minio-go only for individual
@@ -149,8 +151,9 @@ func (b *bucket) explainObject(ctx context.Context, name string, err error) erro
 		return fmt.Errorf("%s%s: %w", b.prefix, name, ErrNotFound)
 	case response.Code == "InvalidObjectState":
 		return fmt.Errorf("%s%s: %w; restore it from the archive "+
-			"(\"aws s3api restore-object --bucket %s --key %[1]s%[2]s --restore-request Days=7\"), "+
-			"and exclude the backup from the bucket's archiving lifecycle rules", b.prefix, name, ErrArchived, b.name)
+			"(\"aws s3api restore-object --bucket %s --key %s --restore-request Days=7\"), "+
+			"and exclude the backup from the bucket's archiving lifecycle rules",
+			b.prefix, name, ErrArchived, b.name, shell.Quote(b.prefix+name))
 	}
 	return b.explain(ctx, err)
 }

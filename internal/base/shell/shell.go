@@ -21,3 +21,12 @@ func Quote(words ...string) string {
 	}
 	return strings.Join(quoted, " ")
 }
+
+// Cite is like Quote, but also puts the command in quotation marks for use within a sentence.
+func Cite(words ...string) string {
+	command := Quote(words...)
+	if strings.Contains(command, "'") {
+		return `"` + command + `"`
+	}
+	return "'" + command + "'"
+}

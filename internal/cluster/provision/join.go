@@ -280,7 +280,7 @@ func (j *join) install(ctx context.Context, response *pki.JoinResponse) error {
 		j.Printf("The cluster shares these settings, so they are also added: %q", inherited)
 	}
 	if !j.hasData() && !j.configured() {
-		j.Printf("To undo this, run \"kvctl member remove %s\" and then %q.", response.Member, j.options.resetCommand())
+		j.Printf("To undo this, run \"kvctl member remove %s\" and then \"%s\".", response.Member, j.options.resetCommand())
 	}
 	if err := j.commitSettings(joinedComment); err != nil {
 		return err

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"time"
 
+	"kvd/internal/base/shell"
 	"kvd/internal/config"
 	"kvd/internal/daemon"
 	"kvd/internal/pki"
@@ -158,7 +159,7 @@ func (o *Options) plaintextURL() string {
 func (o *Options) resetCommand() string {
 	command := "kvd cluster reset"
 	if o.ConfigFile != config.DefaultFile {
-		command += " --config-file=" + o.ConfigFile
+		command += " --config-file=" + shell.Quote(o.ConfigFile)
 	}
 	if o.NoStart {
 		command += " --no-stop"

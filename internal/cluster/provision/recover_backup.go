@@ -18,6 +18,7 @@ import (
 	"kvd/internal/backup"
 	"kvd/internal/backup/target"
 	"kvd/internal/base/atomicfile"
+	"kvd/internal/base/shell"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/config"
 	"kvd/internal/state/member"
@@ -316,12 +317,9 @@ func (r *recovery) warnOfNewerBackup() {
 
 // restoreCommand returns the command that restores one of this host's backup targets, in double quotes.
 func (r *recovery) restoreCommand(url string) string {
-	if strings.Contains(url, "?") {
-		url = "'" + url + "'"
-	}
-	command := "kvd cluster recover --from " + url
+	command := "kvd cluster recover --from " + shell.Quote(url)
 	if keyFile := r.config.Backup.KeyFile; keyFile != "" {
-		command += " --backup-key-file " + keyFile
+		command += " --backup-key-file " + shell.Quote(keyFile)
 	}
 	return `"` + command + `"`
 }

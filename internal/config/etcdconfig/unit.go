@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strings"
 
+	"kvd/internal/base/shell"
 	"kvd/internal/base/textfile"
 	"kvd/internal/systemd"
 )
@@ -167,7 +168,7 @@ func (u *unit) command(s *invocation, c located) error {
 	if len(words) == 0 || !strings.Contains(filepath.Base(words[0]), "etcd") {
 		remedy := "replace it with the etcd command that it runs"
 		for _, f := range u.files { // as in the CentOS and Fedora units
-			remedy += ", or import only the variables: --environment-file " + strings.TrimPrefix(f.text, "-")
+			remedy += ", or import only the variables: --environment-file " + shell.Quote(strings.TrimPrefix(f.text, "-"))
 		}
 		return errors.New("it does not start etcd itself; " + remedy)
 	}

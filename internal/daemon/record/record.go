@@ -109,7 +109,7 @@ type ConflictError struct {
 }
 
 func (e *ConflictError) Error() string {
-	return fmt.Sprintf("%v; to start in the present state anyway, run 'rm %s'", e.cause, shell.Quote(e.path))
+	return fmt.Sprintf("%v; to start in the present state anyway, run %s", e.cause, shell.Cite("rm", e.path))
 }
 
 // Unwrap returns the cause.
@@ -158,7 +158,7 @@ func CheckLatest(dir string, c *config.Config) error {
 		return err
 	}
 	return fmt.Errorf("%s, but %s; mount the newer data there, or %s; "+
-		"to give up the newer data, run 'rm %s'", r, describe(c), CopyRemedy, shell.Quote(filepath.Join(dir, fileName)))
+		"to give up the newer data, run %s", r, describe(c), CopyRemedy, shell.Cite("rm", filepath.Join(dir, fileName)))
 }
 
 // Forget removes the record of the packaged service that reads a configuration file, if there is one.
@@ -182,7 +182,7 @@ func read(dir string) (record, error) {
 		err = json.Unmarshal(text, &r)
 	}
 	if err != nil {
-		return record{}, fmt.Errorf("cannot read where this service's data was: %w; if it has none, run 'rm %s'", err, shell.Quote(path))
+		return record{}, fmt.Errorf("cannot read where this service's data was: %w; if it has none, run %s", err, shell.Cite("rm", path))
 	}
 	// On an overlay, 1.12.0 and 1.12.1 record the database as its own mount point.
 	if r.Database.Mount == r.Database.Path && isBelowOverlay(r.Database.Path, r.WAL.Mount) {
