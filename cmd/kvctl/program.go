@@ -36,8 +36,9 @@ type program struct {
 
 	progress func(step string, done, total int64) // draws on the terminal; nil if there is none
 
+	silencedWarning *apiclient.LastWarning // nil unless the command has called silenceLog
+
 	// prepare sets these fields.
-	lastWarning           *apiclient.LastWarning
 	passwordLine          string // empty unless the password was read from in
 	hasExpiredCertificate bool
 	mayNameOtherCluster   bool // the endpoints are not yet known to belong to the local member's cluster
@@ -89,7 +90,7 @@ func (p *program) report(err error) int {
 	if errors.Is(err, context.Canceled) { // only a signal cancels a command
 		e = &cli.Error{Code: cli.ExitInterrupted, Err: errors.New("interrupted")}
 	}
-	if expiry := p.lastWarning.CertificateExpiry(); expiry != "" && !p.terminal && !strings.Contains(e.Error(), "x509: ") {
+	if expiry := p.silencedWarning.CertificateExpiry(); expiry != "" && !p.terminal && !strings.Contains(e.Error(), "x509: ") {
 		p.warnf("Warning: a server's %s\n", expiry) // On a terminal, the hint names it.
 	}
 	if e.Err != nil {

@@ -82,7 +82,6 @@ func (p *program) prepare(cmd *cobra.Command, views ...view) (*session, error) {
 	}
 	s := newSession(p)
 	s.Logger, s.LastWarning = p.newLogger()
-	p.lastWarning = s.LastWarning
 	p.warnUnknownVariables(s.Logger, unknown)
 	p.logGRPC(inherited)
 
@@ -141,6 +140,7 @@ func (s *session) withEndpoints(endpoints []string) *session {
 // output. It modifies s and returns it.
 func (s *session) silenceLog() *session {
 	s.Logger = zap.New(s.LastWarning)
+	s.silencedWarning = s.LastWarning
 	return s
 }
 
