@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -19,6 +20,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/api/credential"
+	"kvd/internal/client/apiclient"
 	"kvd/internal/testkit"
 	"kvd/internal/testkit/fakeetcd"
 )
@@ -178,5 +180,16 @@ func TestPasswordFileThatAMemberAcceptsLogsIn(t *testing.T) {
 	}
 	if r := logIn("other", "pw \n"); r.code != cli.ExitBadConnection {
 		t.Errorf("with a wrong password: %+v", r)
+	}
+}
+
+// The container guide passes the file to "kvd member rejoin" in this way.
+func TestPasswordFileLogsInThroughAShellVariable(t *testing.T) {
+	address := fakeetcd.Start(t, &passwordMember{password: "pw "}).Addr
+	for _, text := range []string{"pw \n", "pw \r\n", "\ufeffpw \r\n\r\n", "\xff\xfep\x00w\x00 \x00\r\x00\n\x00"} {
+		cat := exec.CommandContext(t.Context(), "sh", "-c", `printf %s "$(cat)"`)
+		cat.Stdin = strings.NewReader(text)
+		t.Setenv(apiclient.PasswordVariable, string(testkit.Value(cat.Output())(t)))
+		testkit.Value(apiclient.Credentials{User: "root"}.Dial(t.Context(), []string{address}))(t).Close()
 	}
 }
