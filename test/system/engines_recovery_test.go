@@ -88,7 +88,7 @@ func testComposeRecipes(h composeHost) {
 	restore := func(flags string) {
 		out := atTerminal(strings.Replace(h.recipe("survivor=kvd1"), "file:///var/backups/kvd", target+flags, 1))
 		line := regexp.MustCompile(`KVD_BACKUP=\S+`).FindString(out)
-		h.compose("echo " + line + " >>.env")
+		h.compose("printf %s " + line + " >>.env") // Some editors write no final line break.
 		_, target, _ = strings.Cut(line, "=")
 	}
 	h.step("a cluster from the old file adopts the new one without losing a write", func() {
@@ -159,9 +159,12 @@ func TestEngineKubernetesFollowsTheRecoveryGuide(t *testing.T) {
 	prelude := inExamples + h.recipe("stop_all() {")
 	c := exampleCluster{h.engineHost, pods, func(pod string) string { return prelude + "k exec -i " + pod + " -- " }}
 	const target = `"$(target)"`
-	follow := func(part, color string) {
-		h.run(prelude + h.recipe(part))
-		h.run(prelude + part + "\n" + h.recipe("for n in"))
+	follow := func(survivor, confirmation, color string) {
+		h.expectFailure(1, prelude+h.recipe(survivor), "--yes")
+		h.run(prelude + survivor + "\n" + h.recipe(confirmation))
+		startPods := prelude + survivor + "\n" + h.recipe("for n in")
+		h.run(startPods)
+		h.expect(startPods, "no change") // A second run stops no pod.
 		h.awaitSecured()
 		c.expectOneCluster(color)
 	}
@@ -209,12 +212,12 @@ func TestEngineKubernetesFollowsTheRecoveryGuide(t *testing.T) {
 	})
 	h.step("the cluster recovers from two lost volumes", func() {
 		loseVolumes("kvd-0", "kvd-1")
-		follow("survivor=2", "blue")
+		follow("survivor=2", "recover --yes", "blue")
 		c.putAndAwaitBackup("green", target)
 	})
 	h.step("the cluster is restored", func() {
 		loseVolumes(pods...)
-		follow("survivor=0", "green")
+		follow("survivor=0", "restore.log", "green")
 		c.putAndAwaitBackup("yellow", target)
 	})
 }
