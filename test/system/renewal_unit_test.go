@@ -11,7 +11,8 @@ const startsDaemon = "RELOAD_COMMAND=setsid sleep infinity & pid=$!; echo ${pid}
 // expectDaemon checks that the process of startsDaemon runs, and that nothing ties it to the renewal unit.
 func (h *host) expectDaemon() {
 	h.t.Helper()
-	h.expect(`cd /proc/$(cat /run/app.pid) && test "$(readlink ns/*)" = "$(readlink /proc/1/ns/*)" && cat cgroup`, ".scope")
+	h.expect(`cd /proc/$(cat /run/app.pid) && test "$(readlink ns/*)" = "$(readlink /proc/1/ns/*)" &&
+		test "$(readlink cwd)" = / && cat cgroup`, ".scope")
 }
 
 func TestRenewalUnitReachesAnyDirectoryButNoOtherSecret(t *testing.T) {
@@ -24,8 +25,17 @@ func TestRenewalUnitReachesAnyDirectoryButNoOtherSecret(t *testing.T) {
 			h.run("touch /etc/kvctl/app/reload-pending && systemctl start kvd-renew@app && test ! -e /etc/kvctl/app/reload-pending")
 			h.expectDaemon()
 		})
+		h.step("a reload command that hangs ends at the timeout", func() {
+			h.write("/etc/kvctl/hung.env", "RELOAD_COMMAND=flock /run/hung sleep infinity\n")
+			h.write("/etc/systemd/system/kvd-renew@hung.service.d/timeout.conf", "[Unit]\nStartLimitIntervalSec=0\n[Service]\nTimeoutStartSec=3\n")
+			h.run("cp -a /etc/kvctl/app /etc/kvctl/hung && touch /etc/kvctl/hung/reload-pending && systemctl daemon-reload")
+			h.waitFor("systemctl start kvd-renew@hung; test -e /run/hung && flock -n /run/hung echo unlocked", "unlocked")
+		})
 		h.step("any directory keeps its owners and modes", h.checkRenewalDirectories)
 		h.step("the sandbox has no other secret, and root's commands have the whole host", h.checkRenewalSandbox)
+		h.step("a name may have an escape", func() {
+			h.run(`cp -a /etc/kvctl/app '/etc/kvctl/my\x2dapp' && systemctl daemon-reload && systemctl start 'kvd-renew@my\x2dapp'`)
+		})
 		h.step("a drop-in for 1.14 keeps its paths, and gains no secret", h.checkRenewalDropIn)
 	})
 }
@@ -81,6 +91,8 @@ ExecStartPost=/bin/cp /etc/kvctl/custom/app.crt /etc/kvctl/custom/bundle.pem
 `)
 	h.run("systemctl daemon-reload && systemctl start kvd-renew@custom")
 	h.run("cmp /opt/app/endpoints /etc/kvctl/app/endpoints && ls /etc/kvctl/custom/bundle.pem /var/lib/reloaded")
+	h.expectFailure(1, "mv /etc/kvctl/custom /var/lib && ln -s /var/lib/custom /etc/kvctl && systemctl start kvd-renew@custom")
+	h.waitFor("journalctl -t kvctl", "a link to /var/lib/custom", "sandbox")
 }
 
 func TestAPackageSwapDuringARenewalKeepsTheTimer(t *testing.T) {

@@ -53,6 +53,9 @@ type renewal struct {
 func Renew(ctx context.Context, path string, timeout time.Duration) (Result, error) {
 	root, err := os.OpenRoot(path)
 	if err != nil {
+		if target, notLink := os.Readlink(path); notLink == nil {
+			err = fmt.Errorf("%w; it is a link to %s, which is missing or hidden by the service's sandbox", err, target)
+		}
 		return Result{}, err
 	}
 	defer root.Close()
