@@ -169,8 +169,9 @@ func TestEngineKubernetesFollowsTheRecoveryGuide(t *testing.T) {
 		c.expectOneCluster(color)
 	}
 	loseVolumes := func(lost ...string) {
+		h.run(kubectl + `patch configmap kvd -p '{"data": {"KVD_INITIAL_CLUSTER_STATE": null}}'`) // as if it had been recreated
 		for _, pod := range lost {
-			h.run(kubectl + "delete pvc/data-" + pod + " pod/" + pod)
+			h.run(prelude + "replace_claim " + pod)
 			h.waitFor(kubectl+"get pvc data-"+pod, "Bound")
 		}
 		h.waitFor(kubectl+"get pods | grep -c 0/1 | sed s/^/unready=/", "unready=3")
