@@ -74,7 +74,7 @@ ExecStartPost=/bin/test -s /etc/kvctl/app/seen
 ExecStartPost=+/bin/cp /etc/kvctl/app/seen /etc/seen
 ExecStartPost=+/bin/sh -c '! mountpoint /etc/kvctl/app'
 `)
-	h.run("ln -s /dev/null /etc/systemd/system/kvd-renew@app.service.d/00-kvd-host-root.conf") // keeps the empty root
+	h.run("ln -s /dev/null /etc/systemd/system/kvd-renew@app.service.d/0-kvd-host-root.conf") // keeps the empty root
 	h.expect("systemctl daemon-reload && systemctl start kvd-renew@app && cat /etc/seen", "kvd1", "nameserver 127.0.0.53", "finished")
 	h.expectNot("cat /etc/seen", "exposed")
 }
