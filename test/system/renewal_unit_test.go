@@ -37,6 +37,12 @@ func TestRenewalUnitReachesAnyDirectoryButNoOtherSecret(t *testing.T) {
 			h.run(`cp -a /etc/kvctl/app '/etc/kvctl/my\x2dapp' && systemctl daemon-reload && systemctl start 'kvd-renew@my\x2dapp'`)
 		})
 		h.step("a drop-in for 1.14 keeps its paths, and gains no secret", h.checkRenewalDropIn)
+		h.step("a drop-in that mounts another directory keeps its reload command", func() {
+			h.write("/etc/kvctl/bound.env", "RELOAD_COMMAND=touch /run/bound\n")
+			h.write("/etc/systemd/system/kvd-renew@bound.service.d/bind.conf", "[Service]\nBindPaths=/var/lib/bound:/etc/kvctl/bound\n")
+			h.run("mkdir /etc/kvctl/bound && cp -a /etc/kvctl/app /var/lib/bound && touch /var/lib/bound/reload-pending")
+			h.run("systemctl daemon-reload && systemctl start kvd-renew@bound && ls /run/bound && test ! -e /var/lib/bound/reload-pending")
+		})
 	})
 }
 
