@@ -43,7 +43,8 @@ func ReadIdentity(ctx context.Context, at target.Target) (id Identity, err error
 		return id, fmt.Errorf("read %s: %w", IdentityName, err)
 	}
 	if err := json.Unmarshal(text, &id); err != nil || id.Cluster == "" {
-		return id, fmt.Errorf("%s is damaged: it does not name a cluster", IdentityName)
+		return id, fmt.Errorf("%s is damaged: it does not name a cluster; delete only that file from the backup target, "+
+			"and kvd will identify the cluster from the backup's other objects", IdentityName)
 	}
 	if id.Format > FormatVersion {
 		return id, fmt.Errorf("%s has format %d, which this version does not support; use a newer kvd", IdentityName, id.Format)

@@ -81,6 +81,26 @@ func testDamage(t *testing.T, keys ...*backup.Key) {
 	}
 }
 
+func TestTheRemedyForADamagedIdentityWorks(t *testing.T) {
+	dir := shiptest.Backup(t)
+	cluster := backuptest.History(t, dir).Cluster
+	identity := filepath.Join(dir, backup.IdentityName)
+	for _, content := range []string{"", `{"format":1,"clus`, `{"format":1}`} {
+		testkit.Must(t, os.WriteFile(identity, []byte(content), 0o600))
+		_, err := backup.Open(t.Context(), "file://"+dir, nil)
+		if err == nil {
+			t.Fatalf("the identity %q is accepted", content)
+		}
+		testkit.Contains(t, err.Error(), backup.IdentityName+" is damaged", "delete only that file")
+	}
+
+	testkit.Must(t, os.Remove(identity))
+	testkit.Must(t, backuptest.RestoreError(t, dir, backup.PointInTime{}))
+	if got := backuptest.History(t, dir).Cluster; got != cluster {
+		t.Errorf("the backup belongs to cluster %q, want %q", got, cluster)
+	}
+}
+
 func TestOverlappingSegmentsRestoreTheSameState(t *testing.T) {
 	dir := shiptest.Backup(t)
 	there := backuptest.History(t, dir)
