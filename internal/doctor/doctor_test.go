@@ -88,6 +88,21 @@ func TestHealthyClusterHasOnlyPassingFindings(t *testing.T) {
 	}
 }
 
+// checkStatusErrors skips every known kind of symptom, so a kind that no other check handles would be lost.
+func TestEverySymptomBecomesAFinding(t *testing.T) {
+	const text = "the member's description"
+	for _, kind := range symptom.Kinds() {
+		for i, role := range []string{"leader", "follower"} {
+			e := healthyExamination(3)
+			e.Members[i].Status.Errors = []string{symptom.Symptom{Kind: kind, Text: text + "; the member's remedy"}.StatusError()}
+			reports := func(f Finding) bool { return f.Severity != OK && strings.Contains(f.Found, text) && f.Remedy != "" }
+			if !slices.ContainsFunc(e.diagnose(), reports) {
+				t.Errorf("no finding reports %s at the %s, with a remedy", kind, role)
+			}
+		}
+	}
+}
+
 func TestAClusterThatReportsSplitBrainIsNotHealthy(t *testing.T) {
 	e := healthyExamination(1)
 	e.Members[0].Status.Errors = []string{notice.Notice{Mechanism: notice.SplitBrain, State: notice.Blocked, Text: "stop kvd"}.StatusError()}
