@@ -52,7 +52,7 @@ func (k *kv) awaitReservation(ctx context.Context, req *state.Request) error {
 	for {
 		v := k.member.View()
 		if permit(ctx, v, req) != nil {
-			return nil //nolint:nilerr // the applier decides that, and such a caller must not learn the size
+			return nil // the applier decides that, and such a caller must not learn the size
 		}
 		bytes, err := v.ResponseBytes(req, m)
 		m.releaseSlot()

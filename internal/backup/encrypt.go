@@ -125,7 +125,7 @@ func (k Keys) KeyFor(obj Object, s *EncryptionHeader) (*Key, error) {
 		if len(k) > 0 {
 			return nil, &KeyError{Object: obj, Have: k}
 		}
-		return nil, nil //nolint:nilnil // documented result
+		return nil, nil
 	}
 	for _, one := range k {
 		if one.name == s.Key {

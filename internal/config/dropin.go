@@ -57,7 +57,7 @@ func Preview(file string, environ []string, texts map[string][]byte) (*Config, e
 func listDropIns(file string) (paths []string, err error) {
 	dir := DropInDir(file)
 	if _, err := os.Lstat(dir); err != nil {
-		return nil, nil //nolint:nilerr // there is no directory; a dangling link fails below
+		return nil, nil // there is no directory; a dangling link fails below
 	}
 	entries, err := os.ReadDir(dir)
 	for _, e := range entries {

@@ -20,7 +20,7 @@ import (
 func (m *memberRole) newBackup() (*ship.Sender, error) {
 	c := m.config.Backup
 	if len(c.Targets) == 0 {
-		return nil, nil //nolint:nilnil // as promised
+		return nil, nil
 	}
 	keys, err := backup.ReadKeys(c.KeyFile)
 	if err != nil { // Log this now, because the sender reads the file only while this member is the leader.

@@ -262,7 +262,7 @@ func exportedMetrics(t *testing.T, tool string) map[string]bool {
 	})
 	texts := []string{"", metricsOfASigner(t)}
 	testkit.Eventually(t, "a member shows when its certificate ends, and its backup", func() bool {
-		response, err := http.Get(secure + "/metrics") //nolint:noctx // its own server
+		response, err := http.Get(secure + "/metrics")
 		if err != nil {
 			return false
 		}

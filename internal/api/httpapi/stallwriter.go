@@ -75,7 +75,7 @@ func (w *stallWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
 
 func (w *stallWriter) Write(b []byte) (n int, err error) {
 	if w.held+len(b) <= admission.MaxSmallRequestBytes {
-		return w.ResponseWriter.Write(b) //nolint:wrapcheck // pass the writer's error through
+		return w.ResponseWriter.Write(b)
 	}
 	control := http.NewResponseController(w.ResponseWriter)
 	limit := w.handler.stall
@@ -91,7 +91,7 @@ func (w *stallWriter) Write(b []byte) (n int, err error) {
 		m, err = w.ResponseWriter.Write(b[n:min(n+pieceBytes, len(b))])
 		n += m
 	}
-	return n, err //nolint:wrapcheck // pass the writer's error through
+	return n, err
 }
 
 // responseCost is the memory charged per byte of a JSON response. It also covers the decoded

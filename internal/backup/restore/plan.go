@@ -99,12 +99,12 @@ func planIn(ctx context.Context, h *backup.History, g *backup.Generation, goal b
 	switch {
 	case goal.Index != 0:
 		if g.Name != goal.Generation || goal.Index < g.Snapshots[0].Last || goal.Index > end.Last {
-			return nil, nil //nolint:nilnil // documented result
+			return nil, nil
 		}
 		p.Index = goal.Index
 	case goal.Revision != 0:
 		if goal.Revision < g.Snapshots[0].Revision || goal.Revision > max(end.Revision, FirstRevision) {
-			return nil, nil //nolint:nilnil // documented result
+			return nil, nil
 		}
 		p.Revision = goal.Revision
 	case !goal.Time.IsZero():

@@ -144,7 +144,7 @@ func planBefore(h *backup.History, p *Plan) (_ *Plan, err error) {
 		}
 	}
 	if before == nil {
-		return nil, nil //nolint:nilnil // documented result
+		return nil, nil
 	}
 	earlier := &Plan{Snapshot: *before, Index: p.Snapshot.Last, history: h}
 	earlier.Segments, err = g.Chain(*before, earlier.Index, 0)

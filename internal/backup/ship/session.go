@@ -68,7 +68,7 @@ func nextGeneration(all []backup.Generation) string {
 	if len(all) > 0 {
 		number = all[0].Number + 1
 	}
-	return backup.GenerationName(number, rand.Uint32()) //nolint:gosec // the suffix only needs to be unique
+	return backup.GenerationName(number, rand.Uint32()) // the suffix only needs to be unique
 }
 
 // maintainSnapshots handles the result of the last snapshot upload and starts the next one if it is

@@ -125,7 +125,7 @@ func (h *Host) CheckNotSuperseded() (member.ID, error) {
 	id, unreadable := wal.IdentityOf(dir)
 	info, err := os.Stat(dir)
 	if unreadable != nil || err != nil {
-		return 0, nil //nolint:nilerr // opening the data reports the error
+		return 0, nil // opening the data reports the error
 	}
 	isAnotherMember := member.ClusterID(id.Cluster) == known.Cluster && member.ID(id.Member) != known.Member
 	if !isAnotherMember || !info.ModTime().Before(known.Since) { // Newer data comes from a command or a restore.

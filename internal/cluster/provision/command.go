@@ -224,7 +224,7 @@ func (s setup) planStartOver() error {
 	planned, err := s.config.preview()
 	isJoin := s.options.mode != 0
 	if err != nil || s.member.isRunning() || (isJoin && s.hasData()) { // The cluster judges the data of a joining host.
-		return nil //nolint:nilerr // writing the configuration reports the error
+		return nil // writing the configuration reports the error
 	}
 	err = record.CheckFromOutside(planned)
 	conflict, isConflict := errors.AsType[*record.ConflictError](err)

@@ -82,7 +82,7 @@ func observeReset(ctx context.Context, s setup) (*reset, error) {
 	}
 	r.running = s.member.isRunning()
 	if _, rejection := r.decide(); rejection != nil || !r.running {
-		return r, nil //nolint:nilerr // the keys are counted only for a plan
+		return r, nil // the keys are counted only for a plan
 	}
 	return r, s.member.call(ctx, func(ctx context.Context, c *clientv3.Client) error {
 		if keys, err := c.Get(ctx, "", clientv3.WithPrefix(), clientv3.WithCountOnly(), clientv3.WithSerializable()); err == nil {

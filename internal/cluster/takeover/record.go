@@ -83,7 +83,7 @@ type record struct {
 func readRecord() (*record, error) {
 	content, err := bounded.ReadFile(recordPath)
 	if errors.Is(err, fs.ErrNotExist) {
-		return nil, nil //nolint:nilnil // there is no record
+		return nil, nil // there is no record
 	} else if err != nil {
 		return nil, err
 	}

@@ -61,7 +61,7 @@ func (d Discovery) secure() (*tls.Config, error) {
 	if !files && d.InsecureTransport && !d.InsecureSkipVerify {
 		return nil, nil
 	}
-	c := &tls.Config{MinVersion: tls.VersionTLS12, InsecureSkipVerify: d.InsecureSkipVerify} //nolint:gosec // the operator asked for it
+	c := &tls.Config{MinVersion: tls.VersionTLS12, InsecureSkipVerify: d.InsecureSkipVerify} // the operator asked for it
 	if d.CertFile != "" || d.KeyFile != "" {
 		pair, err := bounded.LoadKeyPair(d.CertFile, d.KeyFile)
 		if err != nil {

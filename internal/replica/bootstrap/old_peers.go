@@ -27,7 +27,7 @@ func (q peerQuery) checkPeerVersion(ctx context.Context, url string) error {
 	defer cancel()
 	versions, err := q.peers.Versions(ctx, url)
 	if err != nil {
-		return nil //nolint:nilerr // see above
+		return nil
 	}
 	return checkServerVersion(url, versions.Server)
 }

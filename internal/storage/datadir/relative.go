@@ -57,7 +57,7 @@ func CheckOtherImages(dataDir string) error {
 
 func checkOtherImages(root, dataDir string) error {
 	if kind, err := Identify(dataDir); err != nil || kind != Empty {
-		return nil //nolint:nilerr // startup reports the error
+		return nil // startup reports the error
 	}
 	// The last one is the default of etcd's images that start in /.
 	for _, dir := range append(bitnamiDirs(), "/default.etcd") {

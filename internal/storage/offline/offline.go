@@ -123,7 +123,7 @@ func decompressorOf(path string) (program string, err error) {
 	defer file.Close()
 	start := make([]byte, 4)
 	if _, err := io.ReadFull(file, start); err != nil {
-		return "", nil //nolint:nilerr // store.Open diagnoses a short file
+		return "", nil // store.Open diagnoses a short file
 	}
 	byMagic := map[string]string{"\x1f\x8b": "gunzip", "\x28\xb5\x2f\xfd": "unzstd", "\xfd7zX": "unxz", "BZh": "bunzip2"}
 	for begin, program := range byMagic {

@@ -90,7 +90,7 @@ func (f *osFile) NextData(offset int64) (from, to int64, err error) {
 		to, err = unix.Seek(f.fd, from, unix.SEEK_HOLE)
 	}
 	if err != nil { // the file system cannot tell, so treat the rest as data
-		return offset, size, nil //nolint:nilerr // see above
+		return offset, size, nil
 	}
 	return from, to, nil
 }

@@ -185,7 +185,7 @@ func (p *preallocation) wait(files vfs.FS, size int64) (vfs.File, error) {
 func (p *preallocation) discard(files vfs.FS) error {
 	<-p.done
 	if p.err != nil {
-		return nil //nolint:nilerr // the file was not needed
+		return nil // the file was not needed
 	}
 	return errors.Join(files.Remove(p.path), p.file.Close())
 }

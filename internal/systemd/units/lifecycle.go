@@ -91,7 +91,7 @@ func (s Service) SyncSockets(ctx context.Context) (reopened []string, err error)
 func (s Service) reopenStaleSockets(ctx context.Context) ([]string, error) {
 	file, err := s.loadFile()
 	if err != nil {
-		return nil, nil //nolint:nilerr // the start reports the error
+		return nil, nil // the start reports the error
 	}
 	var stale []string
 	reload := false
