@@ -20,7 +20,7 @@ type matrixFault struct {
 	// slow means that the targets are merely slow. If a control meets the limits on the gap in writes and on
 	// the targets' puts, kvd must meet them too, even if all members are affected.
 	slow bool
-	// losesSessions marks the known fault "Sessions with a wrong MTU on all members" of docs/concepts/testing.md.
+	// losesSessions marks the known fault "Sessions with a wrong MTU on all members" of docs/reference/known-issues.md.
 	losesSessions bool
 }
 

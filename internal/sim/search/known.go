@@ -8,7 +8,7 @@ import (
 )
 
 // A knownFault is a fault of kvd that has not been fixed yet. A search reports it and goes on.
-// docs/concepts/testing.md lists it under the same name. Delete both entries with the fix.
+// docs/reference/known-issues.md lists it under the same name, with a dagger. Delete both entries with the fix.
 //
 // An entry must be narrow, because it also hides any other fault that looks the same.
 type knownFault struct {

@@ -114,15 +114,17 @@ func TestAPlanFailsIfItNoLongerShowsItsKnownFault(t *testing.T) {
 }
 
 func TestTheManualListsExactlyTheKnownFaults(t *testing.T) {
-	manual := testkit.Value(os.ReadFile("../../../docs/concepts/testing.md"))(t)
-	_, section, _ := strings.Cut(string(manual), "### Found by simulation")
+	manual := testkit.Value(os.ReadFile("../../../docs/reference/known-issues.md"))(t)
 	var listed, known []string
-	for _, item := range regexp.MustCompile(`(?m)^- \*\*(.+)\.\*\*`).FindAllStringSubmatch(section, -1) {
+	// A dagger marks the simulator's faults.
+	for _, item := range regexp.MustCompile(`(?m)^- \*\*(.+)\.\*\*†`).FindAllStringSubmatch(string(manual), -1) {
 		listed = append(listed, item[1])
 	}
 	for _, f := range knownFaults() {
 		known = append(known, f.name)
 	}
+	slices.Sort(listed)
+	slices.Sort(known)
 	if !slices.Equal(listed, slices.Compact(known)) {
 		t.Errorf("the manual lists\n%q\nbut known.go has\n%q", listed, known)
 	}
