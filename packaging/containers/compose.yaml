@@ -1,4 +1,4 @@
-# Three members with TLS and authentication. See docs/guides/kubernetes.md.
+# Three members with TLS and authentication. See docs/guides/containers.md.
 x-member: &member
   image: localhost/kvd:example
   command: [kvd]

@@ -1,4 +1,4 @@
-# Three members with TLS and authentication. See docs/guides/kubernetes.md.
+# Three members with TLS and authentication. See docs/guides/containers.md.
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: kvd, namespace: kvd}

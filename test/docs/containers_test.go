@@ -7,13 +7,13 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestContainerGuideShowsTheShippedFiles(t *testing.T) {
-	guide := testkit.Read(t, "../../docs/guides/kubernetes.md")
+func TestContainerReferenceShowsTheShippedFiles(t *testing.T) {
+	page := testkit.Read(t, "../../docs/reference/containers.md")
 	for _, name := range []string{"compose.yaml", "kubernetes.yaml"} {
 		// The first line refers to the guide.
 		_, content, _ := strings.Cut(testkit.Read(t, "../../packaging/containers/"+name), "\n")
-		if !strings.Contains(guide, "```yaml\n"+content+"```\n") {
-			t.Errorf("docs/guides/kubernetes.md does not show the current packaging/containers/%s", name)
+		if !strings.Contains(page, "```yaml\n"+content+"```\n") {
+			t.Errorf("docs/reference/containers.md does not show the current packaging/containers/%s", name)
 		}
 	}
 }

@@ -78,7 +78,7 @@ func goDirectory(t *testing.T, variable string) string {
 // guideBlock returns the only shell block of the container guide that contains part, as a script that stops at an error.
 func (h engineHost) guideBlock(part string) string {
 	h.t.Helper()
-	return "set -e; " + h.shellBlock("kubernetes.md", part)
+	return "set -e; " + h.shellBlock("containers.md", part)
 }
 
 func (h engineHost) shellBlock(guide, part string) string {
