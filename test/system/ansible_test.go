@@ -19,14 +19,14 @@ shift $(($# - 2))
 exec nsenter --all --target="$1" -- env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root LC_ALL=C.UTF-8 sh -c "cd; $2"
 `
 
-// codeBelow returns the first code block in a language that follows a heading of a guide.
-func codeBelow(t *testing.T, guide, heading, language string) string {
+// codeBelow returns the first code block in a language that follows a heading of a page in docs/.
+func codeBelow(t *testing.T, page, heading, language string) string {
 	t.Helper()
-	_, section, _ := strings.Cut(testkit.Read(t, "../../docs/guides/"+guide), heading+"\n")
+	_, section, _ := strings.Cut(testkit.Read(t, "../../docs/"+page), heading+"\n")
 	_, block, _ := strings.Cut(section, "```"+language+"\n")
 	code, _, found := strings.Cut(block, "```\n")
 	if !found {
-		t.Fatalf("%s has no %s below %q", guide, language, heading)
+		t.Fatalf("%s has no %s below %q", page, language, heading)
 	}
 	return code
 }
@@ -42,8 +42,8 @@ func playbookOfManual(t *testing.T, hosts hostGroup) func(status int, args ...st
 		inventory += fmt.Sprintf("%s ansible_host=%d ansible_python_interpreter=/opt/usr/bin/python3\n", h.name, h.initPID)
 	}
 	for name, text := range map[string]string{
-		"kvd.yml":     codeBelow(t, "bootstrap.md", heading, "yaml"),
-		"kvd.toml.j2": codeBelow(t, "bootstrap.md", heading, "toml"),
+		"kvd.yml":     codeBelow(t, "guides/bootstrap.md", heading, "yaml"),
+		"kvd.toml.j2": codeBelow(t, "guides/bootstrap.md", heading, "toml"),
 		"inventory":   inventory,
 		"ssh":         enterHost,
 	} {
@@ -145,7 +145,7 @@ func TestDocumentedPlaybookIsIdempotent(t *testing.T) {
 		three.run("systemctl stop kvd && dpkg -i " + p.uncoordinatedDeb)
 		three.expectFailure(1, "systemctl start kvd")
 		three.waitFor("journalctl -u kvd", "KVD_CONFIG_NEEDS_1_12")
-		three.run(codeBelow(three.t, "upgrades.md", "### Downgrading to kvd 1.11 or earlier", "sh"))
+		three.run(codeBelow(three.t, "reference/older-versions.md", "## Downgrading to kvd 1.11 or earlier", "sh"))
 		three.run("systemctl start kvd")
 		three.waitFor("kvctl get greeting", "hello")
 	})
