@@ -30,6 +30,14 @@ type upgradeNote struct {
 func upgradeNotes() []upgradeNote {
 	return []upgradeNote{
 		{
+			begins: "`kvctl cluster certificates` lists the current", release: "1.12.0", script: readTheFirstCertificate,
+			wrong: "the replaced certificate", right: "the current certificate",
+		},
+		{
+			begins: "Repeating `kvctl cluster rotate --now`", release: "1.12.0", script: endARotationTwice,
+			wrong: "starts another", right: "no rotation to end",
+		},
+		{
 			begins: "Coordinated restarts wait while new connections", release: "1.12.0", script: stopBehindAFirewall,
 			wrong: "permits the stop", right: "denies the stop",
 		},
@@ -276,6 +284,63 @@ func endAFinishedRotation(t *testing.T, _, kvctl oracle.Binary) string {
 		return "starts another"
 	}
 	return regexp.MustCompile("no rotation to end").FindString(output)
+}
+
+// endARotationTwice repeats the command that the note recommends. It then checks the hazard that the note describes,
+// which both versions have.
+func endARotationTwice(t *testing.T, _, kvctl oracle.Binary) string {
+	h := oracle.NewHost(t, "one")
+	h.CreateCluster()
+	issue := func() { h.MustKvctl("client-certificate", "app", "--dir="+t.TempDir()) }
+	rotateNow := func(input string) (output string, replacesKeys bool) {
+		keys := testkit.Read(t, h.DataFile("authority/keys"))
+		output, err := oracle.Binary{Name: "kvctl", Path: "sh"}.Run(t, "-c", `printf "$0" | "$@"`, input,
+			kvctl.Path, "--endpoints=unix://"+h.Socket(), "cluster", "rotate", "--now")
+		return output, err == nil && testkit.Read(t, h.DataFile("authority/keys")) != keys
+	}
+	issue()
+	h.MustKvctl("cluster", "rotate")
+	issue()
+	if output, ended := rotateNow(`yes\n`); !ended {
+		t.Fatalf("the rotation has not ended: %s", output)
+	}
+	output, startsAnother := rotateNow(`yes\n`)
+	issue()
+	if output, startsAnother := rotateNow(""); !startsAnother {
+		t.Errorf("without a reply, the command starts no rotation: %s", output)
+	}
+	if startsAnother {
+		return "starts another"
+	}
+	return regexp.MustCompile("no rotation to end").FindString(output)
+}
+
+// readTheFirstCertificate renews a certificate, and takes the user's first entry, as a monitor of its expiry might.
+// With a version that reports the state, it also follows the note's remedy.
+func readTheFirstCertificate(t *testing.T, kvd, kvctl oracle.Binary) string {
+	h := oracle.NewHost(t, "one")
+	h.Server = kvd
+	h.CreateCluster()
+	dir := t.TempDir()
+	issue := func(ttl string) (serial string) {
+		h.MustKvctl("client-certificate", "app", "--dir="+dir, "--ttl="+ttl)
+		return serialOf(t, dir+"/app.crt")
+	}
+	replaced, current := issue("100h"), issue("200h")
+	endpoint := "--endpoints=unix://" + h.Socket()
+	list := testkit.Value(kvctl.Run(t, endpoint, "cluster", "certificates"))(t)
+	if regexp.MustCompile(replaced+"|"+current).FindString(list) == replaced {
+		return "the replaced certificate"
+	}
+
+	testkit.Need(t, "jq", "jq")
+	_, recipe, _ := strings.Cut(testkit.Read(t, "../../docs/reference/certificates.md"), "```sh\nkvctl")
+	recipe, _, _ = strings.Cut(recipe, "```")
+	if got := testkit.Output(t, "sh", "-c", `"$0" "$1"`+recipe, kvctl.Path, endpoint); strings.TrimSpace(got) != replaced {
+		t.Errorf("the manual's command selects %q, want %s", got, replaced)
+	}
+	testkit.Contains(t, list, current)
+	return "the current certificate"
 }
 
 func startInACgroupNamespace(t *testing.T, kvd, _ oracle.Binary) string {
