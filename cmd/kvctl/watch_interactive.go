@@ -11,10 +11,12 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc/metadata"
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/base/bounded"
 	"kvd/internal/client/txnsyntax"
+	"kvd/internal/state/watch/eager"
 )
 
 // runWatchInteractive reads requests until the input ends or a watch fails. Each watch runs, with
@@ -29,7 +31,9 @@ func runWatchInteractive(p *program, cmd *cobra.Command, fromEnv []string) error
 	defer closeClient(c)
 	s.reportWaiting(c)
 	p.promptIfInteractive(watchHelp)
-	ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(context.Background()))
+	// Each "progress" line prints one response.
+	ctx := metadata.AppendToOutgoingContext(context.Background(), eager.Key, string(eager.Off))
+	ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(ctx))
 	defer cancel()
 
 	// A read from standard input cannot be interrupted, so this goroutine may outlive the function.

@@ -16,6 +16,7 @@ import (
 
 	"kvd/internal/api/admission"
 	"kvd/internal/state/watch"
+	"kvd/internal/state/watch/eager"
 	"kvd/internal/transport/rpc"
 )
 
@@ -54,6 +55,8 @@ type watchStream struct {
 	sink    *watch.Sink
 	sender  rpc.Sender
 	guard   *watchGuard
+
+	eagerMode eager.Mode
 
 	// The reading goroutine owns the next two fields. A watcher that a compaction has canceled
 	// keeps its ID until the client cancels it.
@@ -96,6 +99,11 @@ func (w *watches) watchKeys(c *streamCall) error {
 		sent:     make(chan error, 1),
 		idle:     map[*watch.Watcher]bool{},
 		guard:    newWatchGuard(w, c),
+
+		eagerMode: eager.Off,
+	}
+	if w.o.EagerProgress {
+		s.eagerMode = eager.ModeOf(func(key string) []string { return rpc.Metadata(ctx, key) })
 	}
 	s.sender.JoinQueueing(&w.senders, c.stream, s.sendPending)
 	s.sink = w.hub.NewSinkFunc(s.sender.Ready)
@@ -185,7 +193,7 @@ func (w *watchStream) read(ctx context.Context) error {
 				delete(w.watchers, u.CancelRequest.GetWatchId())
 			}
 		case *pb.WatchRequest_ProgressRequest:
-			w.sink.RequestProgress()
+			w.sink.RequestProgress(w.eagerMode != eager.Off)
 		default:
 			w.watches.logger.Debug("ignoring a watch request of unknown type")
 		}
@@ -290,6 +298,9 @@ func (w *watchStream) sendMessage(m *watch.Message) error {
 		return nil
 	}
 	if m.Watcher == nil {
+		if m.Eager {
+			r.id = w.eagerMode.WatchID()
+		}
 		if m.Kind == watch.Rejected {
 			r.created = true
 			r.canceled = true

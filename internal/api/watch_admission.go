@@ -58,9 +58,10 @@ func (w *watchStream) create(r *pb.WatchCreateRequest, resuming bool) error {
 		return nil
 	}
 	spec := watch.Spec{
-		Span:   mvcc.Span{Key: r.Key, End: r.RangeEnd},
-		From:   r.StartRevision,
-		PrevKV: r.PrevKv,
+		Span:     mvcc.Span{Key: r.Key, End: r.RangeEnd},
+		From:     r.StartRevision,
+		PrevKV:   r.PrevKv,
+		Progress: r.ProgressNotify,
 	}
 	if spec.Span.Empty() {
 		w.sink.Reject(watch.ErrEmpty.Error())

@@ -28,21 +28,24 @@ const (
 	allBeta  Gate = "AllBeta"
 )
 
+// WatchEagerProgress is kvd's own gate, which etcd rejects. It counts as alpha.
+const WatchEagerProgress Gate = "WatchEagerProgress"
+
 // isBeta reports whether a gate is in the beta stage in etcd. etcd enables beta gates by default and
 // disables alpha gates.
 func (g Gate) isBeta() bool { return g == FastLeaseKeepAlive || g == TxnModeWriteWithSharedBuffer }
 
 // onByDefault reports whether a gate is enabled by default. In addition to the beta gates, kvd
-// enables the corruption checks, which detect diverged members, and lease checkpoints, which keep a
-// leader change from resetting lease TTLs.
+// enables the corruption checks, which detect diverged members, lease checkpoints, which keep a
+// leader change from resetting lease TTLs, and eager progress notifications.
 func (g Gate) onByDefault() bool {
-	return g.isBeta() || g == CompactHashCheck || g == InitialCorruptCheck || g == LeaseCheckpoint
+	return g.isBeta() || g == CompactHashCheck || g == InitialCorruptCheck || g == LeaseCheckpoint || g == WatchEagerProgress
 }
 
 func knownGates() []Gate {
 	return []Gate{
 		CompactHashCheck, FastLeaseKeepAlive, InitialCorruptCheck, LeaseCheckpoint, LeaseCheckpointPersist,
-		PriorityRequest, SetMemberLocalAddr, StopGRPCServiceOnDefrag, TxnModeWriteWithSharedBuffer,
+		PriorityRequest, SetMemberLocalAddr, StopGRPCServiceOnDefrag, TxnModeWriteWithSharedBuffer, WatchEagerProgress,
 	}
 }
 

@@ -140,7 +140,9 @@ func memberOptions(c *Config) []*option {
 		{
 			name: "feature-gates", value: gates{&c.Gates}, accepts: "list of GATE=true or GATE=false",
 			help: "Enables or disables alpha and beta features. The feature gates are: " + gateNames() +
-				". Unlike in etcd, CompactHashCheck, InitialCorruptCheck and LeaseCheckpoint are enabled by default.",
+				". Unlike in etcd, CompactHashCheck, InitialCorruptCheck and LeaseCheckpoint are enabled by default. " +
+				"So is WatchEagerProgress, which etcd does not have: for five seconds after a progress request, it notifies " +
+				"a watch stream of new revisions.",
 		},
 	}
 }

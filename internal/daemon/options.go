@@ -179,6 +179,7 @@ func (s *settings) apiOptions(plaintext []string) api.Options {
 		QuotaBytes:       c.Store.QuotaBytes,
 		Index:            api.IndexLimits{Quota: s.indexQuota(), Ceiling: s.indexCeiling()},
 		ProgressInterval: c.Watch.ProgressInterval,
+		EagerProgress:    c.Gates.On(config.WatchEagerProgress),
 		StreamStall:      cmp.Or(c.Watch.StallTimeout, off),
 		SlowRequest:      c.Limits.WarnUnary,
 		Election:         c.Raft.ElectionTimeout,
@@ -299,6 +300,7 @@ func (s *settings) proxyOptions() proxy.Options {
 		KeepAliveMin:     c.GRPC.KeepAliveMinTime,
 		Grace:            proxyGrace,
 		WatchStall:       c.Watch.StallTimeout,
+		EagerProgress:    c.Gates.On(config.WatchEagerProgress),
 		Memory:           s.memory,
 	}
 }

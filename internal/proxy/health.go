@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/state/watch/eager"
 	"kvd/internal/transport/rpc"
 )
 
@@ -105,7 +106,7 @@ const loopMessage = "the endpoint points back to this proxy; check proxy-endpoin
 
 // newAgent returns a unique user agent by which a proxy recognizes its own calls. The user agent is
 // the same in all calls on a connection, so header compression makes it free.
-func newAgent() string { return "kvd-proxy/" + rand.Text() }
+func newAgent() string { return eager.ProxyAgent + rand.Text() }
 
 // rejectOwn returns an error for a call that this proxy itself made.
 func (es *endpoints) rejectOwn(ctx context.Context) error {

@@ -61,6 +61,8 @@ type Options struct {
 	WatchBuffer int
 	// close a watch stream that is not read for this long; 0 means never
 	WatchStall time.Duration
+	// EagerProgress enables the notifications of package eager.
+	EagerProgress bool
 }
 
 // Dependencies are the external components that a Proxy uses.
@@ -100,6 +102,7 @@ type Proxy struct {
 func New(o Options, deps Dependencies) *Proxy {
 	es := newEndpoints(o, deps)
 	ws := newWatches(es, o.Namespace, deps)
+	ws.isEager = o.EagerProgress
 	p := &Proxy{
 		o:         o,
 		deps:      deps,

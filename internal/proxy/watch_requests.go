@@ -9,6 +9,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/base/wire"
+	"kvd/internal/state/watch/eager"
 )
 
 // headerTimeout is how long a cancellation waits for a current response header.
@@ -48,13 +49,14 @@ func (s *watchStream) receive() error {
 func (s *watchStream) create(r *pb.WatchCreateRequest) {
 	w := &clientWatch{stream: s, requestedID: r.WatchId, responded: make(chan struct{})}
 	w.subscription = subscription{
-		subscriber: w, from: r.StartRevision, progress: r.ProgressNotify,
+		subscriber: w, from: r.StartRevision,
 		key: watchKey{
 			caller:   s.caller,
 			key:      string(r.Key),
 			end:      string(r.RangeEnd),
 			prevKV:   r.PrevKv,
 			fragment: r.Fragment,
+			progress: r.ProgressNotify,
 		},
 	}
 	for _, f := range r.Filters {
@@ -197,6 +199,9 @@ func (s *watchStream) progress() {
 	ws := s.shared
 	ws.mu.Lock()
 	defer ws.mu.Unlock()
+	if s.eagerMode != eager.Off {
+		ws.eager.Requested(s)
+	}
 	upstreams := map[*upstreamWatch]bool{}
 	lagging := false
 	s.mu.Lock()
@@ -217,6 +222,7 @@ func (s *watchStream) progress() {
 			}
 			left--
 			if left == 0 && s.reachesLocked(lowest.revision) {
+				s.notified = max(s.notified, lowest.revision)
 				s.push(newReply(lowest.header, -1, nil))
 			}
 		})

@@ -6,6 +6,8 @@ import (
 	"log/slog"
 	"sync"
 	"time"
+
+	"kvd/internal/state/watch/eager"
 )
 
 // watchKey holds the properties that subscribers must have in common to share an upstream watch.
@@ -13,6 +15,7 @@ type watchKey struct {
 	caller                         identity
 	key, end                       string
 	prevKV, fragment, noPut, noDel bool
+	progress                       bool // the subscriber wants progress notifications
 }
 
 // watches coalesces watches: subscribers with the same watchKey share one watch on a member.
@@ -90,17 +93,21 @@ type watches struct {
 	metrics         *Metrics
 	running         sync.WaitGroup
 	noLeaderTimeout time.Duration // the constant of the same name, except in tests
+	isEager         bool          // Options.EagerProgress
 
 	mu     sync.Mutex
 	shared map[watchKey][]*upstreamWatch // a key has several upstream watches while some are catching up
+	eager  *eager.Notifier
 	closed bool
 }
 
 func newWatches(es *endpoints, n namespace, deps Dependencies) *watches {
-	return &watches{
+	ws := &watches{
 		endpoints: es, namespace: n, log: deps.Log, metrics: deps.Metrics,
 		noLeaderTimeout: noLeaderTimeout, shared: map[watchKey][]*upstreamWatch{},
 	}
+	ws.eager = eager.NewNotifier(&ws.mu)
+	return ws
 }
 
 // close cancels all upstream watches and waits for their goroutines.
@@ -143,10 +150,9 @@ type subscription struct {
 	next       int64          // events before this revision were delivered or are not wanted
 	confirmed  bool           // created has been called
 
-	progress bool   // the subscriber wants progress notifications
-	from     int64  // the requested start revision; 0 means the current revision
-	header   []byte // the newest header at the time the subscription was detached
-	key      watchKey
+	from   int64  // the requested start revision; 0 means the current revision
+	header []byte // the newest header at the time the subscription was detached
+	key    watchKey
 }
 
 // fromNow is the value of subscription.next for a watch without a start revision, until a probe has

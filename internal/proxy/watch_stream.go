@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/state/watch/eager"
 	"kvd/internal/transport/rpc"
 )
 
@@ -36,6 +37,9 @@ type watchStream struct {
 	lagging []*clientWatch // watches that are detached until the queue has space
 	ended   chan error     // capacity 1; receives the error that ended sending
 	read    chan struct{}  // capacity 1; signals that the queue has space
+
+	eagerMode eager.Mode
+	notified  int64 // newest revision that a progress response or an eager notification has reported; guarded by watches.mu
 }
 
 // clientWatch is one watch of a client. As in watchStream, the fields used for every event come
@@ -159,6 +163,11 @@ func (ss *watchStreams) serve(in rpc.Stream) error {
 		watches: map[int64]*clientWatch{},
 		ended:   make(chan error, 1),
 		read:    make(chan struct{}, 1),
+
+		eagerMode: eager.Off,
+	}
+	if ss.shared.isEager {
+		s.eagerMode = eager.ModeOf(func(key string) []string { return rpc.Metadata(in.Context(), key) })
 	}
 	s.sender.Join(&ss.senders, rpc.PeerOf(in.Context()), s.turn)
 	defer s.detachAll()
@@ -212,6 +221,9 @@ func (s *watchStream) detachAll() {
 	s.queue = nil
 	s.lagging = nil
 	s.mu.Unlock()
+	s.shared.mu.Lock()
+	s.shared.eager.Remove(s)
+	s.shared.mu.Unlock()
 	for _, w := range all {
 		s.shared.detach(&w.subscription)
 	}

@@ -9,9 +9,11 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
 	"kvd/internal/base/clock"
+	"kvd/internal/state/watch/eager"
 	"kvd/internal/transport/rpc"
 )
 
@@ -44,6 +46,7 @@ type upstreamWatch struct {
 	wake         chan struct{} // capacity 1; signals that there are requests to send
 	progress     queryBatch    // progress requests
 	progressLate bool          // the pending progress request was sent before the last tick
+	lastProgress *response     // the latest progress response or notification, or nil
 	joins        queryBatch    // probes for subscribers that joined after the watch was created
 	fragments    []*response   // fragments of an incomplete response
 	createSent   bool          // the create request was sent, so a member may already have created the watch
@@ -143,6 +146,9 @@ func (u *upstreamWatch) lost(err error) {
 func (u *upstreamWatch) follow(ctx context.Context) (responded bool, err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+	if u.set.isEager && u.key.progress {
+		ctx = metadata.AppendToOutgoingContext(ctx, eager.Key, string(eager.Marked))
+	}
 	out, e, err := u.set.endpoints.openStream(ctx, rpc.Watch)
 	if err != nil {
 		return false, err
@@ -241,11 +247,15 @@ func (u *upstreamWatch) handle(r *response) (ended bool) {
 	case r.id == -1:
 		u.progressedLocked(r)
 		u.completeProgressLocked(r)
+		u.set.eager.Advanced()
+	case r.id == eager.MarkedID:
+		u.progressedLocked(r)
+		u.set.eager.Advanced()
 	default:
 		u.progressedLocked(r)
 		for s := range u.subscriptions {
 			// skip a subscription that has newer events from a member that was ahead
-			if s.progress && s.confirmed && s.from <= r.revision && s.next <= r.revision+1 {
+			if u.key.progress && s.confirmed && s.from <= r.revision && s.next <= r.revision+1 {
 				s.subscriber.events(r, false)
 			}
 		}
@@ -303,6 +313,7 @@ func (u *upstreamWatch) createdLocked(r *response) {
 func (u *upstreamWatch) progressedLocked(r *response) {
 	u.next = max(u.next, r.revision+1)
 	u.live = true
+	u.lastProgress = r
 }
 
 // deliverLocked delivers a complete response, with all of its fragments, to the subscribers.

@@ -59,14 +59,14 @@ func TestProgressIsSentWhileHubIsIdle(t *testing.T) {
 	nobody := k.hub.NewSink()
 	for range maxReplies + 1 { // Each request is ignored, but counts toward the limit until then.
 		k.put("k", "v")
-		nobody.RequestProgress()
+		nobody.RequestProgress(false)
 		testkit.Must(t, nobody.Throttle(t.Context()))
 	}
 	last := k.put("k", "v")
 	s := k.hub.NewSink()
 	w := k.watch(s, Spec{Span: prefix("k")})
 	k.expect(s, Created, w)
-	s.RequestProgress()
+	s.RequestProgress(false)
 	if m := k.expect(s, Progress, nil); m.Revision != last {
 		t.Errorf("progress to revision %d, want %d", m.Revision, last)
 	}

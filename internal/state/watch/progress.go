@@ -3,11 +3,17 @@ package watch
 // RequestProgress asks for a Progress message with the newest revision, which is queued after
 // all events up to that revision. As in etcd, the request is ignored if the sink has no
 // watchers, or if any of them is unsynced, has failed, or starts at a future revision.
-func (s *Sink) RequestProgress() {
+//
+// If eagerly is set and all watchers have Spec.Progress, further Progress messages report new
+// revisions for a few seconds; see package eager.
+func (s *Sink) RequestProgress(eagerly bool) {
 	h := s.hub
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.leaveIdle()
+	if eagerly && !s.closing {
+		h.eager.Requested(eagerSink{s})
+	}
 	s.mu.Lock()
 	s.pendingProgress++
 	s.mu.Unlock()
@@ -38,6 +44,7 @@ func (h *Hub) replyToProgress() {
 		signal(r.sink.replyTaken)
 		r.sink.mu.Unlock()
 		if h.allSynced(r.sink) {
+			r.sink.notified = h.distributed
 			r.sink.pushReply(&Message{Kind: Progress, Revision: h.distributed})
 		}
 	}
@@ -54,6 +61,47 @@ func (h *Hub) allSynced(s *Sink) bool {
 		}
 	}
 	return len(s.watchers) > 0
+}
+
+// notifyEagerly tells the notifier that Hub.distributed has advanced.
+func (h *Hub) notifyEagerly() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.eager.Advanced()
+}
+
+// eagerSink implements eager.Stream. Its methods need Hub.mu.
+type eagerSink struct{ *Sink }
+
+func (s eagerSink) ProgressWatchers() int {
+	for _, w := range s.watchers {
+		if !w.spec.Progress {
+			return 0
+		}
+	}
+	return len(s.watchers)
+}
+
+// NotifyProgress follows the rules of replyToProgress. It also waits until the sink is empty, so at
+// most one notification is queued, and none keeps a slow client's events from sharing a message.
+func (s eagerSink) NotifyProgress() (done bool) {
+	h := s.hub
+	if s.notified >= h.distributed {
+		return true
+	}
+	if s.readAhead > h.distributed || !h.allSynced(s.Sink) || s.hasPending() {
+		return false
+	}
+	s.notified = h.distributed
+	s.pushReply(&Message{Kind: Progress, Revision: h.distributed, Eager: true})
+	return true
+}
+
+// hasPending reports whether a message is queued, or a progress request waits for its reply.
+func (s *Sink) hasPending() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.head < len(s.queue) || s.pendingProgress > 0
 }
 
 // Progress returns the revision up to which all of the watcher's events have been taken from its

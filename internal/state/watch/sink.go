@@ -25,12 +25,13 @@ type Sink struct {
 	replyTaken chan struct{}           // wakes Throttle
 	spare      atomic.Pointer[Message] // see Recycle
 
-	// Hub.mu guards watchers, readAhead and closing.
+	// Hub.mu guards watchers, readAhead, notified and closing.
 	watchers []*Watcher
 	// readAhead is the newest revision that a watcher has taken from a view, when it was created or
 	// from history. A view can be ahead of Hub.distributed.
 	readAhead int64
-	closing   bool // Close was called: no watcher may be added
+	notified  int64 // revision of the last Progress message
+	closing   bool  // Close was called: no watcher may be added
 
 	mu              sync.Mutex
 	queue           []*Message // the queued messages are queue[head:]
@@ -168,6 +169,7 @@ func (s *Sink) Close() {
 	h := s.hub
 	h.mu.Lock()
 	s.closing = true
+	h.eager.Remove(eagerSink{s})
 	many := len(s.watchers) > CloseAtOnce
 	h.mu.Unlock()
 	if many {
@@ -376,6 +378,7 @@ type Message struct {
 	Watcher   *Watcher // nil for Progress and Rejected
 	Revision  int64    // revision for the response header; 0 if canceled by a compaction
 	Compacted int64    // for Cancelled: the compacted revision, if the watcher needed an older one
+	Eager     bool     // for Progress: it is not the reply to a request
 	Reason    string   // for Rejected, and for Cancelled after an error
 	Pieces    [][]byte // for Events: encoded WatchResponse.events fields; shared and read-only
 	Count     int      // number of events in Pieces

@@ -25,6 +25,7 @@ import (
 	"kvd/internal/api/admission"
 	"kvd/internal/base/metric"
 	"kvd/internal/state/mvcc"
+	"kvd/internal/state/watch/eager"
 )
 
 // Options configures the hub. A zero field takes the default given in its comment.
@@ -131,6 +132,7 @@ type Hub struct {
 	groups           groupIndex
 	unsynced         catchUpQueue
 	progressRequests []*progressRequest
+	eager            *eager.Notifier
 	moreUnsynced     *sync.Cond // signals catch-up workers
 	closed           bool
 
@@ -148,6 +150,7 @@ type Hub struct {
 func New(o Options, source func() *mvcc.View, log *slog.Logger, registry prometheus.Registerer) *Hub {
 	h := &Hub{options: o.complete(), source: source, logger: log, distributed: source().Revision()}
 	h.moreUnsynced = sync.NewCond(&h.mu)
+	h.eager = eager.NewNotifier(&h.mu)
 	h.budget.total = int64(h.options.TotalBytes)
 	h.budget.overdrawn = map[any]struct{}{}
 	h.groups = newGroupIndex()
@@ -204,6 +207,7 @@ func (h *Hub) Run(ctx context.Context) error {
 				h.unsyncAll(discarded)
 			}
 			h.distributeAll(publications)
+			h.notifyEagerly()
 		}
 	}
 }

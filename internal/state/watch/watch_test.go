@@ -125,7 +125,7 @@ func TestCompactionCancelsWatcher(t *testing.T) {
 	if m := k.expect(s, Cancelled, behind); m.Compacted != 8 || m.Revision != 0 {
 		t.Errorf("cancelled by compaction %d at revision %d, want 8 and none", m.Compacted, m.Revision)
 	}
-	s.RequestProgress() // There is no response, because the watcher is still registered.
+	s.RequestProgress(false) // There is no response, because the watcher is still registered.
 	if !behind.Cancel() {
 		t.Error("a watcher ended by a compaction cannot be cancelled")
 	}
@@ -163,11 +163,11 @@ func TestCancelledIsLastMessage(t *testing.T) {
 func TestRequestProgressOrderedWithEvents(t *testing.T) {
 	k := newKeyspace(t, Options{})
 	s := k.hub.NewSink()
-	s.RequestProgress() // Without watchers, there is no response.
+	s.RequestProgress(false) // Without watchers, there is no response.
 	a := k.watch(s, Spec{Span: prefix("a")})
 	b := k.watch(s, Spec{Span: prefix("b")})
 	k.put("a", "x")
-	s.RequestProgress() // waits until revision 2 is distributed
+	s.RequestProgress(false) // waits until revision 2 is distributed
 	k.run()
 	k.settle()
 	k.put("a", "y")
@@ -183,7 +183,7 @@ func TestRequestProgressOrderedWithEvents(t *testing.T) {
 	}
 
 	future := k.watch(s, Spec{Span: prefix("c"), From: 100})
-	s.RequestProgress()
+	s.RequestProgress(false)
 	k.expect(s, Created, future)
 	if m := s.Take(); m != nil {
 		t.Errorf("a message of kind %d though a watcher starts in the future", m.Kind)
@@ -226,7 +226,7 @@ func TestProgressIsNotBehindEventsFromHistory(t *testing.T) {
 	s := k.hub.NewSink()
 	w := k.watch(s, Spec{Span: prefix("a"), From: 2})
 	k.expect(s, Created, w)
-	s.RequestProgress() // waits for revision 4
+	s.RequestProgress(false) // waits for revision 4
 	newest := k.put("a", "x")
 	k.hub.takeTurn()
 	if events := k.decode(k.expect(s, Events, w)); events[len(events)-1].Kv.ModRevision != newest {
@@ -248,7 +248,7 @@ func TestProgressIsNotBehindTheCreationOfAWatcher(t *testing.T) {
 	k := newKeyspace(t, Options{})
 	s := k.hub.NewSink()
 	k.put("a", "x")
-	s.RequestProgress() // waits for revision 2
+	s.RequestProgress(false) // waits for revision 2
 	created := k.put("a", "x")
 	w := k.watch(s, Spec{Span: prefix("a")})
 	k.expect(s, Created, w)

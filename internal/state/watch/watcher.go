@@ -20,6 +20,7 @@ type Spec struct {
 	NoPuts    bool
 	NoDeletes bool
 	PrevKV    bool // include the key-value pair as it was before the event
+	Progress  bool // the client wants progress notifications
 }
 
 func (s *Spec) wants(e *mvcc.Event) bool {
