@@ -103,7 +103,7 @@ func (m *memberRole) connect() (err error) {
 	m.registerMetrics()
 	registerSettings(m.registry, m.config)
 	settings := warnAboutBitnamiDefaults(m.config, m.logger)
-	m.info.live.Store(&liveMember{m.replica, m.api, &m.space.disks, m.transport, m.restarts, m.hub, settings})
+	m.info.live.Store(&liveMember{m.replica, m.api, &m.space.disks, m.transport, m.restarts, m.hub, m.maintenance, settings})
 	m.in.Logger.Describe(m.describe)
 	return nil
 }

@@ -21,6 +21,7 @@ import (
 	"kvd/internal/doctor/notice"
 	"kvd/internal/doctor/symptom"
 	"kvd/internal/replica"
+	"kvd/internal/replica/maintenance"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
 	"kvd/internal/state/watch"
@@ -134,12 +135,13 @@ type memberInfo struct {
 
 type liveMember struct {
 	*replica.Replica
-	services  *api.Server
-	disks     *diskMonitor
-	transport *peer.Transport
-	restarts  *restart.Coordinator
-	hub       *watch.Hub
-	settings  symptom.List // found at startup
+	services    *api.Server
+	disks       *diskMonitor
+	transport   *peer.Transport
+	restarts    *restart.Coordinator
+	hub         *watch.Hub
+	maintenance *maintenance.Manager
+	settings    symptom.List // found at startup
 }
 
 // httpMember returns the callbacks through which the HTTP API reads the member's state.
@@ -198,7 +200,7 @@ func (i *memberInfo) warnings() symptom.List {
 		return nil
 	}
 	return symptom.Merge(live.disks.symptoms(), live.transport.Symptoms(), live.restarts.Symptoms(), i.monitor.symptoms(),
-		watchSymptoms(live.hub), live.settings)
+		watchSymptoms(live.hub), live.maintenance.Symptoms(), live.settings)
 }
 
 // maxCatchUp is how long a watcher may stay unsynced before the member reports it.

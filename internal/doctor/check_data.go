@@ -6,6 +6,8 @@ import (
 
 	"github.com/dustin/go-humanize"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/doctor/symptom"
 )
 
 // This file checks alarms, disk space and data consistency.
@@ -129,6 +131,7 @@ func (e *examination) checkCompaction(r *report) {
 }
 
 func (e *examination) checkData(r *report) {
+	e.checkCompactionHashes(r)
 	replace := "treat the data that most voters share as correct, unless it lacks data that you restored, " +
 		"or one of them has just received it from another. If no such group exists, stop all writes. " +
 		"To replace each incorrect member, " + e.replacementOfVoter()
@@ -165,5 +168,14 @@ func (e *examination) checkData(r *report) {
 	case compared > 1:
 		r.add(Note, "the data could not be compared because a compaction is in progress, or no write has followed the last one",
 			"run the check again after the next write")
+	}
+}
+
+// checkCompactionHashes reports the members that the leader cannot compare after compactions.
+func (e *examination) checkCompactionHashes(r *report) {
+	for _, m := range e.Members {
+		if s, found := m.symptom(symptom.HashesMissing); found {
+			r.add(Warning, m.Label()+": "+s.Text, symptom.HashesMissingRemedy).about(m)
+		}
 	}
 }

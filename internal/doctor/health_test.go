@@ -271,6 +271,10 @@ func TestStatusCountsWritersAndDoctorListsRootCausesFirst(t *testing.T) {
 			3, func(e *examination) { e.report(1, symptom.WatchersLag) },
 			"healthy: 3 of 3 voters are up; the cluster tolerates 1 failure", 1, "warning watches",
 		},
+		"missing hashes": {
+			3, func(e *examination) { e.report(1, symptom.HashesMissing) },
+			"healthy: 3 of 3 voters are up; the cluster tolerates 1 failure", 1, "warning data",
+		},
 		"a starved CPU": {
 			3, func(e *examination) { e.report(1, symptom.CPUStarved) },
 			"healthy: 3 of 3 voters are up; the cluster tolerates 1 failure", 1, "warning cpu",

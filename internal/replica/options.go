@@ -56,6 +56,8 @@ type Options struct {
 
 const queueBytes = 512 << 20 // default of Options.QueueBytes
 
+const defaultCompactionPause = 10 * time.Millisecond
+
 // Complete fills in the defaults and returns all validation errors.
 func (o *Options) Complete() error {
 	o.Heartbeat = cmp.Or(o.Heartbeat, 100*time.Millisecond)
@@ -71,7 +73,7 @@ func (o *Options) Complete() error {
 	o.MaxSnapshots = cmp.Or(o.MaxSnapshots, 5)
 	o.MaxSegments = cmp.Or(o.MaxSegments, 5)
 	o.CompactionBatch = cmp.Or(o.CompactionBatch, 1000)
-	o.CompactionPause = cmp.Or(o.CompactionPause, 10*time.Millisecond)
+	o.CompactionPause = cmp.Or(o.CompactionPause, defaultCompactionPause)
 	o.SlowApply = cmp.Or(o.SlowApply, 100*time.Millisecond)
 	var errs []error
 	for _, f := range []struct {

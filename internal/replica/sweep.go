@@ -1,17 +1,17 @@
 package replica
 
 import (
-	"context"
-	"sync"
 	"time"
 
 	"kvd/internal/state"
-	"kvd/internal/state/mvcc"
 )
 
 // maxPauseMultiple limits the pause between two removal steps, in multiples of CompactionPause. With
 // the defaults, 1000 records are removed at least every 30 ms plus the duration of the step.
 const maxPauseMultiple = 3
+
+// pauseFactor is the length of the pause after a removal step, as a multiple of the step's duration.
+const pauseFactor = 4
 
 // maxStepBatches limits the size of a removal step, in multiples of CompactionBatch.
 const maxStepBatches = 16
@@ -61,7 +61,9 @@ func (a *applier) sweep() {
 	view := a.view.Load()
 	began := time.Now()
 	chunk := a.nextStepSize(view.Counts())
-	if hash := a.machine.PendingHash(); hash != nil {
+	hash := a.machine.PendingHash()
+	a.hasher.stopUnless(hash) // A later compaction or a snapshot makes a hash obsolete.
+	if hash != nil {
 		if a.hasher.begin(hash) {
 			a.metrics.sweepStarted(began)
 		}
@@ -106,8 +108,8 @@ func (a *applier) nextStepSize(c state.Counts) int {
 	return min(max(batch, int(2*recent)), maxStepBatches*batch)
 }
 
-// pauseAfter returns the pause after a step of the given duration. As for hashing, the pause is
-// pauseFactor times as long as the step, within limits.
+// pauseAfter returns the pause after a step of the given duration: pauseFactor times that
+// duration, within limits.
 func (a *applier) pauseAfter(took time.Duration) time.Duration {
 	pause := a.options.CompactionPause
 	return min(max(pauseFactor*took, pause), maxPauseMultiple*pause)
@@ -136,90 +138,4 @@ func (a *applier) reportStored() {
 		a.stored = stored
 		a.machine.MarkStored(stored)
 	}
-}
-
-// backgroundHasher computes compaction hashes on a separate goroutine, one at a time. A hash reads the whole
-// store, and the applier must not wait for those disk reads.
-type backgroundHasher struct {
-	limit    int           // rows per step
-	maxPause time.Duration // longest pause between steps
-	done     chan hashResult
-	running  bool // a hash is running or its result is still in done; owned by the applier
-	stopping context.Context
-	stop     context.CancelFunc
-	work     sync.WaitGroup
-}
-
-// hashResult is the result of computing a hash.
-type hashResult struct {
-	hash *mvcc.CompactionHasher
-	err  error
-}
-
-// Hashing runs for a fifth of the time and pauses for the remainder, within the limits on one
-// pause.
-const (
-	pauseFactor     = 4  // length of a pause, as a multiple of the preceding step
-	minPauseDivisor = 10 // the shortest pause is maxPause divided by this
-)
-
-func newBackgroundHasher(limit int, maxPause time.Duration) *backgroundHasher {
-	h := &backgroundHasher{limit: limit, maxPause: maxPause, done: make(chan hashResult, 1)}
-	h.stopping, h.stop = context.WithCancel(context.Background())
-	return h
-}
-
-// begin starts to compute a hash and sends the result to done. It returns false if another hash is
-// running.
-func (h *backgroundHasher) begin(hash *mvcc.CompactionHasher) (begun bool) {
-	if h.running {
-		return false
-	}
-	h.running = true
-	h.work.Go(func() {
-		err := h.compute(hash)
-		if h.stopping.Err() == nil {
-			h.done <- hashResult{hash, err}
-		}
-	})
-	return true
-}
-
-func (h *backgroundHasher) compute(hash *mvcc.CompactionHasher) error {
-	pause := time.NewTimer(0)
-	defer pause.Stop()
-	for more := true; more; {
-		select {
-		case <-pause.C:
-		case <-h.stopping.Done():
-			return nil
-		}
-		began := time.Now()
-		var err error
-		if more, err = hash.Step(h.limit); err != nil {
-			return err
-		}
-		pause.Reset(min(max(pauseFactor*time.Since(began), h.maxPause/minPauseDivisor), h.maxPause))
-	}
-	return nil
-}
-
-// close stops the computation and waits for its goroutine.
-func (h *backgroundHasher) close() {
-	h.stop()
-	h.work.Wait()
-}
-
-// finishHash passes a finished compaction hash to the state machine, which can then start to remove
-// records.
-func (a *applier) finishHash(done hashResult) error {
-	a.hasher.running = false
-	if done.hash != a.machine.PendingHash() {
-		return nil // a later compaction or a snapshot has made this hash obsolete
-	}
-	if done.err != nil {
-		return done.err
-	}
-	a.machine.FinishHash(done.hash)
-	return nil
 }

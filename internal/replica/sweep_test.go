@@ -71,8 +71,8 @@ func TestCompactionRunsInStepsWithPauses(t *testing.T) {
 		if n := r.View().Counts().Removed; n != removals {
 			t.Errorf("%d records were removed, want %d", n, removals)
 		}
-		// The hash comes first, with shorter pauses. Storing the last rows takes some more time.
-		least := removals / sweepPiece * (sweepPause + sweepPause/minPauseDivisor)
+		// Storing the last rows takes some more time.
+		least := removals / sweepPiece * sweepPause
 		if took := time.Since(began); took < least || took > least+500*time.Millisecond {
 			t.Errorf("it took %v, want %v and a little", took, least)
 		}
@@ -146,7 +146,7 @@ func TestPhysicalCompactionDoesNotForceEarlyCommitOfPuts(t *testing.T) {
 	})
 }
 
-// A new compaction makes the running hash of an earlier one useless. The hash is dropped, and all
+// A new compaction makes the running hash of an earlier one useless. The hash is stopped, and all
 // compacted rows are removed.
 func TestLaterCompactionDiscardsRunningHash(t *testing.T) {
 	compactingHeld(t, func(t *testing.T, r *runningMember, reads, on chan struct{}) {
@@ -154,6 +154,7 @@ func TestLaterCompactionDiscardsRunningHash(t *testing.T) {
 		at := r.View().Keys.Revision()
 		_, err := r.Propose(context.Background(), &state.Request{Compaction: &pb.CompactionRequest{Revision: at}}, nil)
 		testkit.Must(t, err)
+		time.Sleep(2 * sweepPause)
 		close(on)
 		for began := time.Now(); r.View().Swept < at && time.Since(began) < time.Minute; {
 			time.Sleep(sweepPause)
@@ -164,7 +165,23 @@ func TestLaterCompactionDiscardsRunningHash(t *testing.T) {
 		if hashes := r.View().Keys.CompactionHashes(); len(hashes) > 0 {
 			t.Errorf("the hashes are %v: rows of the second were gone", hashes)
 		}
+		if len(reads) > 0 {
+			t.Errorf("the obsolete hash took %d more steps", len(reads))
+		}
 	})
+}
+
+func TestHashPausesInProportionToItsWork(t *testing.T) {
+	for _, c := range []struct{ setting, slice, want time.Duration }{
+		{defaultCompactionPause, hashSlice, hashSlice},
+		{defaultCompactionPause, time.Second, defaultCompactionPause},
+		{10 * defaultCompactionPause, hashSlice, 10 * hashSlice},
+		{defaultCompactionPause / 10, hashSlice, hashSlice / 10},
+	} {
+		if got := newBackgroundHasher(1, c.setting).pauseAfter(c.slice); got != c.want {
+			t.Errorf("with a setting of %v, the pause after %v is %v, want %v", c.setting, c.slice, got, c.want)
+		}
+	}
 }
 
 // The rows that a compaction batch removes are scattered across the file. The next batch waits

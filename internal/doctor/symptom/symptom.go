@@ -49,11 +49,18 @@ const (
 	// Watchers stay unsynced. This symptom is only reported, because one slow client can cause it.
 	WatchersLag Kind = "watchers-lag"
 
+	// Compactions keep leaving no hash, so the member's data is not compared. This symptom is only reported.
+	HashesMissing Kind = "hashes-missing"
+
 	// The container's settings rely on a default of Bitnami's image. These symptoms are only reported, and
 	// their text ends with a semicolon and the remedy.
 	VolumeUnused Kind = "volume-unused"
 	LoopbackOnly Kind = "loopback-only"
 )
+
+// HashesMissingRemedy is the remedy for HashesMissing, in the log and in doctor.
+const HashesMissingRemedy = "compact less often (auto-compaction-retention, or kube-apiserver's --etcd-compaction-interval), " +
+	"lower compaction-sleep-interval, or give the member enough memory to cache its database"
 
 // Kinds returns all kinds, causes before their consequences.
 func Kinds() []Kind {
@@ -62,7 +69,7 @@ func Kinds() []Kind {
 		DiskSpaceLow, InodesLow, PeerUnresolved, CheckFailed, PeerDialsFail, SnapshotsFail, VoterMissing, RestartBlocked,
 		WALSlow, DatabaseSlow, CPUStarved,
 		ResignedCommitStalled, ResignedHungDisk, ResignedSlowDisk, ResignedApplyStalled, FrequentElections,
-		WatchersLag, VolumeUnused, LoopbackOnly,
+		WatchersLag, VolumeUnused, LoopbackOnly, HashesMissing,
 	}
 }
 

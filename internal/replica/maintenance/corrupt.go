@@ -12,6 +12,7 @@ import (
 
 	"kvd/internal/base/clock"
 	"kvd/internal/base/metric"
+	"kvd/internal/doctor/symptom"
 	"kvd/internal/state"
 	"kvd/internal/state/member"
 	"kvd/internal/state/mvcc"
@@ -35,6 +36,7 @@ type corruptionChecker struct {
 	env
 	checked int64       // newest compaction that all members agree on; owned by runCompactions
 	alarmed []member.ID // members with a CORRUPT alarm, as last reported; owned by observe
+	missing missingHashes
 
 	results  *prometheus.CounterVec
 	agreedAt *prometheus.GaugeVec
@@ -151,9 +153,12 @@ func (c *corruptionChecker) divergence(ctx context.Context, a hashResult, own me
 }
 
 // runCompactions periodically compares the hashes that the members computed during compactions,
-// while this member is the leader.
+// while this member is the leader. Every member reports if it has none to compare.
 func (c *corruptionChecker) runCompactions(ctx context.Context) {
 	for clock.Sleep(ctx, c.options.CompactHashCheck) == nil {
+		if c.missing.observe(c.Member.View()) {
+			c.Logger.Warn(missingHashesText + "; " + symptom.HashesMissingRemedy)
+		}
 		if c.leading() != 0 {
 			c.compareCompactions(ctx)
 		}

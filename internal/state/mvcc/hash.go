@@ -200,9 +200,9 @@ func (h *historyHash) includes(row Revision, key []byte) bool {
 	return !m.isZero() && !m.tombstone() && m.revision() == row
 }
 
-// hashStepBytes limits the bytes of rows that one Step reads; the last row may exceed it. It
-// corresponds to about 64 disk reads.
-const hashStepBytes = 256 << 10
+// hashStepBytes limits the bytes of rows that one Step reads; the last row may exceed it. Two steps are
+// read ahead, and a sync of the WAL may have to wait for those reads.
+const hashStepBytes = 1 << 20
 
 // CompactionHasher computes the hash of a compaction. It reads every row before the compaction,
 // from disk if necessary, so it runs in a separate goroutine. The writer removes nothing until the
@@ -273,6 +273,9 @@ func (h *CompactionHasher) Step(limit int) (more bool, err error) {
 	}
 	sum.anyLive = h.anyLive
 	sum.missingKept = h.settled && sum.onlyPackedKeysMiss(reader)
+	if p, ok := reader.(store.Prefetcher); ok {
+		p.Prefetch(store.Key, h.next, 2*limit, 2*hashStepBytes) // The disk reads the next step during this one.
+	}
 	read, size := 0, 0
 	err = sum.addRows(reader, h.next, func(key, value []byte) bool {
 		more = read == limit || size > hashStepBytes

@@ -245,57 +245,6 @@ func (w abortableWriter) ReadFrom(r io.Reader) (int64, error) {
 // Close releases the image; a second Close does nothing.
 func (c *Copy) Close() error { return c.reader.Close() }
 
-const (
-	// readAheadBytes is the size of one read-ahead request. By default, the kernel reads no more
-	// than this per call.
-	readAheadBytes = 128 << 10
-	// Rows count as contiguous if they span at most readAheadSpread times their total size.
-	readAheadSpread = 4
-	// A group of rows is complete when it reaches one of these limits. It has at least two rows.
-	groupRows  = 32
-	groupBytes = readAheadBytes / 4
-)
-
-// rowGroup describes rows that were read one after the other.
-type rowGroup struct {
-	firstKey    []byte
-	rows, bytes int
-}
-
-// noteRow records that a row was read, and calls readAhead for each complete group of rows. The key
-// must be a slice that bbolt returned.
-func (r *fileReader) noteRow(key, value []byte) {
-	g := &r.recent
-	if g.rows == 0 {
-		g.firstKey = key
-	}
-	g.rows++
-	g.bytes += len(key) + len(value)
-	if g.rows == groupRows || g.rows > 1 && g.bytes >= groupBytes {
-		r.readAhead(g.firstKey, key, g.bytes)
-		*g = rowGroup{}
-	}
-}
-
-// readAhead asks the kernel to read the next part of the file if the rows from firstKey to lastKey,
-// which have the given total size, are contiguous, as appended rows are. bbolt advises the kernel to
-// read single pages, so a long scan or range read of an uncached file would otherwise wait for the
-// disk at every page.
-func (r *fileReader) readAhead(firstKey, lastKey []byte, size int) {
-	data := r.handle.db.Info().Data
-	offsetOf := func(key []byte) int { return int(uintptr(unsafe.Pointer(unsafe.SliceData(key))) - data) }
-	first := offsetOf(firstKey)
-	last := offsetOf(lastKey)
-	next := (last/readAheadBytes + 1) * readAheadBytes
-	contiguous := first >= 0 && last >= first && last-first <= readAheadSpread*size
-	if !contiguous || next == r.readAheadOffset || int64(next) >= r.tx.Size() {
-		return
-	}
-	r.readAheadOffset = next
-	length := min(readAheadBytes, r.tx.Size()-int64(next))
-	unix.Syscall(unix.SYS_MADVISE, data+uintptr(next), uintptr(length), unix.MADV_WILLNEED) //nolint:errcheck // only speed depends on it
-}
-
 // DropCache removes the file's pages from the resident memory of the process. Open makes all of
 // them resident when it validates the file. The kernel may keep them in its page cache. DropCache
 // does nothing if Options.Mlock is set.

@@ -1,6 +1,10 @@
 package store
 
 import (
+	"bytes"
+	"hash/crc32"
+	"math"
+	"math/rand/v2"
 	"os"
 	"path/filepath"
 	"runtime"
@@ -18,6 +22,15 @@ func wantFewWaits(t *testing.T, read func(*File)) {
 	t.Helper()
 	f := open(t, filepath.Join(t.TempDir(), "db"))
 	fill(t, f, 0, uncachedRows)
+	waits, pages := waitsOfUncached(t, f, read), f.InUse()/int64(os.Getpagesize())
+	if t.Logf("a wait at %d of %d pages", waits, pages); waits > pages/2 {
+		t.Fail()
+	}
+}
+
+// waitsOfUncached evicts the file from the page cache, and returns the number of pages that read has to request singly.
+func waitsOfUncached(t *testing.T, f *File, read func(*File)) int64 {
+	t.Helper()
 	testkit.Must(t, f.DropCache())
 	file := testkit.Value(os.Open(f.Path()))(t)
 	defer file.Close()
@@ -30,9 +43,52 @@ func wantFewWaits(t *testing.T, read func(*File)) {
 	testkit.Must(t, unix.Getrusage(unix.RUSAGE_THREAD, &before))
 	read(f)
 	testkit.Must(t, unix.Getrusage(unix.RUSAGE_THREAD, &after))
-	waits, pages := after.Majflt-before.Majflt, f.InUse()/int64(os.Getpagesize())
-	if t.Logf("a wait at %d of %d pages", waits, pages); waits > pages/2 {
-		t.Fail()
+	return after.Majflt - before.Majflt
+}
+
+func TestPrefetchReadsScatteredLeaves(t *testing.T) {
+	const rows, valueBytes, stepRows = 1000, 15_000, 50
+	f := open(t, filepath.Join(t.TempDir(), "db"))
+	random := rand.New(rand.NewPCG(1, 1))
+	for commit := range uint64(2 * rows / stepRows) { // Each commit moves the leaves that it changes.
+		var b Batch
+		for range stepRows {
+			b.Put(Key, revision(random.IntN(rows)), make([]byte, valueBytes))
+		}
+		testkit.Must(t, f.Commit(ConsistentIndex{Index: commit + 1, Term: 1}, &b))
+	}
+	waits := waitsOfUncached(t, f, func(f *File) {
+		r := testkit.Value(f.newReader())(t)
+		defer r.Close()
+		for first := 0; first < rows; first += stepRows {
+			r.Prefetch(Key, revision(first), 2*stepRows, math.MaxInt)
+			r.Scan(Key, revision(first), revision(first+stepRows), func(_, value []byte) bool { return crc32.ChecksumIEEE(value) != 0 })
+		}
+	})
+	if pages := f.InUse() / int64(os.Getpagesize()); waits > pages/20 {
+		t.Errorf("a wait at %d of %d pages", waits, pages)
+	}
+}
+
+func TestLeavesAreListedOnceInKeyOrder(t *testing.T) {
+	f := open(t, filepath.Join(t.TempDir(), "db"))
+	fill(t, f, 0, uncachedRows) // The tree has three levels.
+	r := testkit.Value(f.newReader())(t)
+	defer r.Close()
+	rows := 0
+	var from []byte
+	for more := true; more; more = from != nil {
+		var leaves []int64
+		leaves, from = r.leavesFrom(uint64(r.tx.Bucket([]byte(Key)).Root()), from)
+		for _, at := range leaves {
+			rows += int(byteOrder.Uint16(r.pageAt(at)[10:]))
+		}
+		if from != nil && !bytes.Equal(from, revision(rows)) {
+			t.Fatalf("after %d rows, the next leaf begins at %x", rows, from)
+		}
+	}
+	if rows != uncachedRows {
+		t.Errorf("the leaves have %d rows, want %d", rows, uncachedRows)
 	}
 }
 

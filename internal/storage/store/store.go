@@ -94,6 +94,13 @@ type Reader interface {
 	Close() error
 }
 
+// Prefetcher is a Reader whose rows may be on a disk.
+type Prefetcher interface {
+	// Prefetch starts to read the rows from a key on into the page cache, up to about the given number
+	// of rows or bytes, whichever is reached first.
+	Prefetch(bucket Bucket, from []byte, rows, bytes int)
+}
+
 // Catch recovers the panic of a Reader that encountered corruption, and stores it in *err. It must
 // be deferred. Other panics propagate.
 func Catch(err *error) {
