@@ -297,25 +297,39 @@ func (p *process) complete(ctx context.Context, conn *grpc.ClientConn, keys spac
 	return nil
 }
 
-// withBackgroundLoad calls at a steady pace over the connections until f returns, and
-// returns the sorted latencies. Each counts from when the put was due: a put
-// that waits for the one before it is late too.
+// withBackgroundLoad is withLoad at the usual rate, with one caller on each connection.
 func withBackgroundLoad(ctx context.Context, conns []*grpc.ClientConn, seed uint64, build func(c caller) op, f func(ctx context.Context) error) ([]int64, error) {
+	ops := make([]op, len(conns))
+	for i, conn := range conns {
+		ops[i] = build(caller{conn: conn, id: i, seed: seed})
+	}
+	return withLoad(ctx, backgroundPerS, ops, f)
+}
+
+// withLoad calls the operations in turn at a steady total rate. It calls f once the first operation has begun,
+// stops when f returns, and returns the sorted latencies. Each counts from when the operation was due: one
+// that waits for the one before it is late too.
+func withLoad(ctx context.Context, perSecond int, ops []op, f func(ctx context.Context) error) ([]int64, error) {
 	running, stop := context.WithCancel(ctx)
+	begun, begin := context.WithCancel(ctx)
+	defer begin()
 	var (
 		callers sync.WaitGroup
-		each    = make([][]int64, len(conns))
-		faults  = make([]error, len(conns))
-		every   = time.Second * time.Duration(len(conns)) / backgroundPerS
+		each    = make([][]int64, len(ops))
+		faults  = make([]error, len(ops))
+		every   = time.Second * time.Duration(len(ops)) / time.Duration(perSecond)
 		start   = time.Now()
 	)
-	for i, conn := range conns {
-		put := build(caller{conn: conn, id: i, seed: seed})
-		offset := every * time.Duration(i) / time.Duration(len(conns))
+	for i, do := range ops {
+		offset := every * time.Duration(i) / time.Duration(len(ops))
 		callers.Go(func() {
-			each[i], faults[i] = paced(running, start.Add(offset), every, func() error { return put(ctx) })
+			each[i], faults[i] = paced(running, start.Add(offset), every, func() error {
+				begin()
+				return do(ctx)
+			})
 		})
 	}
+	<-begun.Done()
 	err := f(ctx)
 	stop()
 	callers.Wait()
@@ -326,9 +340,6 @@ func withBackgroundLoad(ctx context.Context, conns []*grpc.ClientConn, seed uint
 	}
 	latencies := slices.Concat(each...)
 	slices.Sort(latencies)
-	if err == nil && len(latencies) == 0 {
-		err = fmt.Errorf("no put was due meanwhile")
-	}
 	return latencies, err
 }
 

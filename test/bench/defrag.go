@@ -166,10 +166,12 @@ func defragmentOnce(ctx context.Context, conn *grpc.ClientConn) (time.Duration, 
 
 // putDespiteTimeouts is putOp for a server that stands still while it defragments, as
 // etcd does: a put that times out has taken that long, and the next is tried.
-func putDespiteTimeouts(c caller) op {
-	put := putOp(c)
+func putDespiteTimeouts(c caller) op { return despiteTimeouts(putOp(c)) }
+
+// despiteTimeouts returns an operation for which a timeout is only a long latency.
+func despiteTimeouts(do op) op {
 	return func(ctx context.Context) error {
-		err := put(ctx)
+		err := do(ctx)
 		if code := grpcstatus.Code(err); code == codes.Unavailable || code == codes.DeadlineExceeded {
 			return nil
 		}

@@ -19,6 +19,7 @@ type goal struct {
 	ratio float64
 	more  bool // the ratio is a minimum rather than a maximum
 	own   bool // the target applies to kvd's absolute figure
+	base  bool // the older build replaces etcd in the ratio
 
 	versus string // a workload; kvd's result there replaces etcd's in the ratio
 }
@@ -26,6 +27,8 @@ type goal struct {
 func atMost(ratio float64) goal  { return goal{ratio: ratio} }
 func ownAtMost(v float64) goal   { return goal{ratio: v, own: true} }
 func atLeast(ratio float64) goal { return goal{ratio: ratio, more: true} }
+
+func ofBaseAtMost(ratio float64) goal { return goal{ratio: ratio, base: true} }
 
 func (g goal) String() string {
 	switch {
@@ -42,6 +45,9 @@ func (g goal) String() string {
 func (g goal) of(metric string) string {
 	if g.own {
 		return "kvd's ≤ " + figure(metric, g.ratio)
+	}
+	if g.base {
+		return g.String() + " of " + baseName
 	}
 	if g.versus != "" {
 		return g.String() + " of " + g.versus

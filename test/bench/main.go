@@ -12,9 +12,11 @@ import (
 	"math"
 	"os"
 	"os/signal"
+	"path"
 	"path/filepath"
 	"runtime/debug"
 	"slices"
+	"strings"
 	"syscall"
 	"time"
 )
@@ -149,6 +151,9 @@ func measure(ctx context.Context, o options, log io.Writer) (*results, error) {
 	if err == nil && o.wants(sizesName) {
 		err = c.sizes(ctx)
 	}
+	if err == nil {
+		err = c.dataSetRounds(ctx)
+	}
 	c.results.Took = time.Since(c.results.Began).Round(time.Second).String()
 	return c.results, err
 }
@@ -196,6 +201,9 @@ func (m *measurement) summary() string {
 	if m.Fault != "" {
 		return "FAULT: " + m.Fault
 	}
+	if text := m.summaryOf(linesOfDataSet(path.Dir(m.Workload))); text != "" {
+		return text
+	}
 	if m.Workload == transferName {
 		return m.transferSummary()
 	}
@@ -242,6 +250,17 @@ func (m *measurement) summary() string {
 	}
 	return fmt.Sprintf("%s an op, %s (generator %s)", figure("_us", m.Metrics[cpuPerOp]),
 		figure("_per_s", m.Metrics[opsPerSecond]), figure("_us", own))
+}
+
+// summaryOf lists the figures that the lines show of the measurement.
+func (m *measurement) summaryOf(lines []line) string {
+	var parts []string
+	for _, l := range lines {
+		if l.workload == m.Workload {
+			parts = append(parts, l.figure+" "+figure(l.metric, m.Metrics[l.metric]))
+		}
+	}
+	return strings.Join(slices.Compact(parts), "; ")
 }
 
 // rounds runs the workloads on each subject in turn, in every round.

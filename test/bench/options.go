@@ -43,6 +43,8 @@ type options struct {
 	sizes           []int   // numbers of keys, ascending
 	defragTo        float64 // millions of keys
 	largeOf         string  // names of the subjects for sizes and the population workloads
+	podsGB          []float64
+	history         int // updates before each compaction of pods and smallcompact
 	quick           bool
 	dir             string
 	out             string
@@ -70,7 +72,7 @@ func parseOptions(args []string, output io.Writer) (options, error) {
 	f.IntVar(&o.rounds, "rounds", 3, "how often each server is measured, in turn")
 	f.IntVar(&o.turns, "turns", 1, "above 1, the servers of a round run together and take so many turns at each work of one or three members")
 	f.DurationVar(&o.duration, "duration", 4*time.Second, "of each workload in each round")
-	f.IntVar(&o.fillKeys, "fill-keys", 1_000_000, "keys of 256 B for the restart and the memory")
+	f.IntVar(&o.fillKeys, "fill-keys", 1_000_000, "keys of 256 B for the restart, the memory and the workload smallcompact")
 	f.DurationVar(&o.settle, "settle", 8*time.Second, "time before the memory is read")
 	f.DurationVar(&o.p99Limit, "p99-limit", 50*time.Millisecond, "the p99 latency that writes must stay below in the workload kubernetes")
 	f.IntVar(&o.kills, "kills", 5, "of the leader of three, in each round")
@@ -86,7 +88,10 @@ func parseOptions(args []string, output io.Writer) (options, error) {
 	f.Func("sizes", "`millions` of keys for the work sizes, ascending, with commas (default 1,10,30)", o.setSizes)
 	f.Float64Var(&o.defragTo, "defrag-up-to", 100, "`millions` of keys beyond which the work sizes leaves out the defragmentation, its longest step")
 	f.StringVar(&o.largeOf, "large-of", kvdName, "`names` of the servers that run sizes and the population workloads, separated by commas: etcd, base, kvd")
-	f.BoolVar(&o.quick, "quick", false, "two rounds of 1.5s, 200000 keys, 3s to settle, 3 kills, 128 MiB for the learner and the defragmentation, sizes of 0.1 and 1 million, a fleet of 200, where no option says otherwise")
+	o.podsGB = []float64{1, 10}
+	f.Func("pods-gb", "`sizes` in GB for the pods workloads, with commas (default 1,10)", o.setPodsGB)
+	f.IntVar(&o.history, "history", 5000, "updates before each compaction of the workloads pods and smallcompact")
+	f.BoolVar(&o.quick, "quick", false, "two rounds of 1.5s, 200000 keys, 3s to settle, 3 kills, 128 MiB for the learner and the defragmentation, sizes of 0.1 and 1 million, 0.1 GB of pods, a fleet of 200, where no option says otherwise")
 	f.StringVar(&o.dir, "dir", "", "where to make the `directory` for the data, and later remove it (default /var/tmp)")
 	f.StringVar(&o.out, "out", "results.json", "`file` for the raw results")
 	f.StringVar(&o.markdown, "markdown", "", "`file` in which to replace the table, between the markers")
@@ -130,6 +135,9 @@ func (o *options) applyQuickDefaults(given map[string]bool) {
 	if !given["fleet-clients"] {
 		o.fleetClients = 200
 	}
+	if !given["pods-gb"] {
+		o.podsGB = []float64{0.1}
+	}
 	if !given["sizes"] {
 		o.sizes = []int{100_000, 1_000_000}
 	}
@@ -145,6 +153,19 @@ func (o *options) setSizes(list string) error {
 			return fmt.Errorf("%q: want ascending millions from 0.001 to 99", text)
 		}
 		o.sizes, last = append(o.sizes, size), size
+	}
+	return nil
+}
+
+func (o *options) setPodsGB(list string) error {
+	o.podsGB = nil
+	for text := range strings.SplitSeq(list, ",") {
+		gb, err := strconv.ParseFloat(text, 64)
+		fits := gb >= 0.001 && gb <= 50 // within largeQuota
+		if err != nil || !fits {
+			return fmt.Errorf("%q: want GB from 0.001 to 50", text)
+		}
+		o.podsGB = append(o.podsGB, gb)
 	}
 	return nil
 }
@@ -169,6 +190,9 @@ func (o *options) check(rest []string) error {
 	}
 	if o.catchUpWatches < 1 || o.catchUpHistory < 1 {
 		faults = append(faults, errors.New("at least: -catch-up-watches 1, -catch-up-history 1"))
+	}
+	if o.history < 1 {
+		faults = append(faults, errors.New("at least: -history 1"))
 	}
 	if o.p99Limit <= 0 {
 		faults = append(faults, errors.New("-p99-limit must be positive"))
@@ -224,6 +248,9 @@ func (o *options) String() string {
 	if slices.ContainsFunc(catchUpShapes(), func(shape catchUpShape) bool { return o.wants(shape.name) }) {
 		s += fmt.Sprintf(", catch-up of %d watches over %d changes", o.catchUpWatches, o.catchUpHistory)
 	}
+	if len(o.dataSets()) > 0 {
+		s += fmt.Sprintf(", %d updates before each compaction", o.history)
+	}
 	if o.turns > 1 {
 		s += fmt.Sprintf(", %d turns in a round", o.turns)
 	}
@@ -260,5 +287,6 @@ func workloadNames() []string {
 		names = append(names, w.name)
 	}
 	names = append(names, peerWorkloadNames()...)
-	return append(names, defragName, restartName, transferName, sizesName)
+	names = append(names, podsWorkloadNames()...)
+	return append(names, smallCompactName, defragName, restartName, transferName, sizesName)
 }

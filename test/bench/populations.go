@@ -8,8 +8,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"google.golang.org/grpc"
-
 	"kvd/internal/base/clock"
 )
 
@@ -145,7 +143,7 @@ func (p *process) measurePopulation(ctx context.Context, group population, n int
 			return nil, err
 		}
 		var began time.Time
-		latencies, err := withAtLeastOnePut(ctx, conns, uint64(i), ordinary.put, func() error {
+		latencies, err := withBackgroundLoad(ctx, conns, uint64(i), ordinary.put, func(context.Context) error {
 			began = time.Now()
 			return each.do()
 		})
@@ -171,19 +169,6 @@ func (p *process) measurePopulation(ctx context.Context, group population, n int
 	}
 	m.addMemory(stay.memory)
 	return m, nil
-}
-
-// withAtLeastOnePut is like withBackgroundLoad for an f that may return before a put has begun.
-func withAtLeastOnePut(ctx context.Context, conns []*grpc.ClientConn, seed uint64, build func(caller) op, f func() error) ([]int64, error) {
-	begun, begin := context.WithCancel(ctx)
-	defer begin()
-	return withBackgroundLoad(ctx, conns, seed, func(c caller) op {
-		put := build(c)
-		return func(ctx context.Context) error { begin(); return put(ctx) }
-	}, func(context.Context) error {
-		<-begun.Done()
-		return f()
-	})
 }
 
 // pollUntil calls done repeatedly until it returns true or an error.

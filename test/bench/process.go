@@ -119,7 +119,12 @@ func (p *process) configure(profiling bool) {
 // ready waits until the process answers a linearizable Range of key, and
 // returns the time since it was executed.
 func (p *process) ready(ctx context.Context, key []byte) (time.Duration, error) {
-	ctx, cancel := context.WithTimeout(ctx, 3*time.Minute)
+	return p.readyWithin(ctx, 3*time.Minute, key)
+}
+
+// readyWithin is ready with a timeout of the caller's choice.
+func (p *process) readyWithin(ctx context.Context, timeout time.Duration, key []byte) (time.Duration, error) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	conn, err := dial(p.addr)
 	if err != nil {

@@ -114,7 +114,7 @@ func (r *results) table() [][]string {
 	var cells [][]string
 	var work string
 	hasBase := r.hasBase()
-	for _, l := range lines() {
+	for _, l := range slices.Concat(lines(), r.dataSetLines()) {
 		if l.work != "" {
 			work = l.work
 		}
@@ -128,6 +128,9 @@ func (r *results) table() [][]string {
 		compared := ratio
 		if l.goal.own {
 			compared = median(kvd)
+		}
+		if l.goal.base {
+			compared = median(kvd) / median(base)
 		}
 		if l.goal.versus != "" {
 			compared = median(kvd) / median(r.values(l.goal.versus, kvdName, l.metric))

@@ -21,6 +21,7 @@ const (
 	// diskPerKey is what the stage needs: the database, and one copy of it at a time.
 	diskPerKey = 1000
 	bigTxn     = 2000 // puts in a transaction of the fill
+	largeQuota = "--quota-backend-bytes=68719476736"
 )
 
 // Names of metrics of sizes.
@@ -72,7 +73,7 @@ func steps() []step {
 
 // sizes measures all sizes on one subject after the other.
 func (b *benchmark) sizes(ctx context.Context) error {
-	if err := checkDiskSpace(b.dir, b.options.sizes[0]+b.options.sizes[len(b.options.sizes)-1]); err != nil {
+	if err := checkDiskSpace(b.dir, diskPerKey*float64(b.options.sizes[0]+b.options.sizes[len(b.options.sizes)-1])); err != nil {
 		return err
 	}
 	for _, sub := range b.largeSubjects() {
@@ -91,13 +92,13 @@ func (b *benchmark) largeSubjects() []*subject {
 }
 
 // checkDiskSpace fails early if the run would fill the disk.
-func checkDiskSpace(dir string, keys int) error {
+func checkDiskSpace(dir string, bytes float64) error {
 	var fs unix.Statfs_t
 	if err := unix.Statfs(dir, &fs); err != nil {
 		return err
 	}
-	if need, free := float64(keys)*diskPerKey, float64(fs.Bavail)*float64(fs.Bsize); need > free {
-		return fmt.Errorf("%d keys need %.0f GB in %s, and %.0f GB are free: give other -sizes, or another -dir", keys, need/1e9, filepath.Dir(dir), free/1e9)
+	if free := float64(fs.Bavail) * float64(fs.Bsize); bytes > free {
+		return fmt.Errorf("the workload needs %.0f GB in %s, and %.0f GB are free: give smaller sizes, or another -dir", bytes/1e9, filepath.Dir(dir), free/1e9)
 	}
 	return nil
 }
@@ -115,7 +116,7 @@ func (b *benchmark) grow(ctx context.Context, sub *subject) error {
 		if err != nil {
 			return err
 		}
-		p, err := sub.with("--quota-backend-bytes=68719476736", fmt.Sprint("--max-txn-ops=", bigTxn)).serve(ctx, own, b.options.profile != "")
+		p, err := sub.with(largeQuota, fmt.Sprint("--max-txn-ops=", bigTxn)).serve(ctx, own, b.options.profile != "")
 		if err != nil {
 			return err
 		}
@@ -264,7 +265,7 @@ func (g *growingStore) startAgain(ctx context.Context) (metrics, error) {
 	if err := p.launch(g.profile.on()); err != nil {
 		return nil, err
 	}
-	wall, err := p.ready(ctx, g.keys.key(g.keys.n-1))
+	wall, err := p.readyWithin(ctx, longTimeout, g.keys.key(g.keys.n-1))
 	if err != nil {
 		return nil, err
 	}
