@@ -20,14 +20,15 @@ func TestCompactionsAreMeasuredWithTheFileCachedAndEvicted(t *testing.T) {
 	if strings.HasPrefix(fileSystem(dir), "tmpfs") {
 		t.Skip("a file in tmpfs cannot be evicted")
 	}
-	b := benchmark{options: o, dir: dir, log: io.Discard, results: &results{Subjects: []*subject{kvd}}}
+	var log strings.Builder
+	b := benchmark{options: o, dir: dir, log: &log, results: &results{Subjects: []*subject{kvd}}}
 	testkit.Must(t, b.dataSetRounds(t.Context()))
 	want := []string{"pods/0.01/fill", "pods/0.01/cached", "pods/0.01/evicted"}
 	var got []string
 	for _, m := range b.results.Measurements {
 		got = append(got, m.Workload)
 	}
-	mayNotEvict := os.Geteuid() != 0 && slices.Equal(got, want[:2])
+	mayNotEvict := strings.Contains(log.String(), errMayNotEvict.Error()) && slices.Equal(got, want[:2])
 	if !slices.Equal(got, want) && !mayNotEvict {
 		t.Fatalf("measured %q, with the faults %q", got, b.results.faults())
 	}
