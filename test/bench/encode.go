@@ -163,9 +163,9 @@ func appendWatch(b, key, end []byte) []byte {
 }
 
 // appendCacheWatch appends the WatchRequest of an API server's cache, which asks for
-// previous values and progress notifications.
+// progress notifications. Since Kubernetes 1.38, it does not ask for previous values.
 func appendCacheWatch(b, key, end []byte) []byte {
-	return appendBytes(b, 1, appendInt(appendInt(appendRange(nil, key, end, 0, false), 4, 1), 6, 1))
+	return appendBytes(b, 1, appendInt(appendRange(nil, key, end, 0, false), 4, 1))
 }
 
 // appendLeaseGrant appends a LeaseGrantRequest; the server chooses the ID.

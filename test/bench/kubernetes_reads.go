@@ -63,7 +63,7 @@ func (w *cacheWatch) receive() error {
 			return err
 		}
 		if n%sampleEvents == 0 {
-			if err := checkPreviousValues(out.body); err != nil {
+			if err := checkEventValues(out.body); err != nil {
 				return err
 			}
 		}
@@ -108,15 +108,15 @@ func varintField(message []byte, number protowire.Number) (value int64) {
 	return value
 }
 
-// checkPreviousValues checks that every event but a creation has the previous value.
-func checkPreviousValues(body []byte) error {
+// checkEventValues checks that the event of every put has its value, and that no event has the previous one.
+func checkEventValues(body []byte) error {
 	var r pb.WatchResponse
 	if err := proto.Unmarshal(body, &r); err != nil {
 		return err
 	}
 	for _, e := range r.Events {
-		if e.Kv.GetVersion() != 1 && len(e.PrevKv.GetValue()) == 0 {
-			return fmt.Errorf("the event of %s at revision %d has no previous value", e.Kv.GetKey(), e.Kv.GetModRevision())
+		if e.PrevKv != nil || e.Type == mvccpb.Event_PUT && len(e.Kv.GetValue()) == 0 {
+			return fmt.Errorf("the event of %s at revision %d lacks its value or has the previous one", e.Kv.GetKey(), e.Kv.GetModRevision())
 		}
 	}
 	return nil
