@@ -500,13 +500,13 @@ test-engines: system-packages ## run the examples in packaging/containers under 
 .PHONY: bench
 # Each server is built as its project releases it.
 bench: export BUILDFLAGS := -buildmode=pie
-bench: $(if $(BASE),bench-base) $(if $(PEERS),bench-peers) $(if $(APISERVER),test/.cache/peers/kube-apiserver)
+bench: $(if $(BASE),bench-base) $(if $(PEERS),bench-peers) $(if $(APISERVER),test/.cache/peers/kube-apiserver test/.cache/peers/kubecache)
 bench: ## benchmark kvd against etcd; BASE=COMMIT adds an earlier kvd, PEERS=1 ZooKeeper and NATS, APISERVER=1 kube-apiserver; see test/bench
 	$(MAKE) build
 	cd test && CGO_ENABLED=0 $(GO) build -o .cache/bin/etcd-for-bench go.etcd.io/etcd/server/v3 && \
 		$(GO) run ./bench -etcd .cache/bin/etcd-for-bench $(if $(BASE),-base .cache/base/bin/kvd) -kvd ../$(BIN)/kvd \
 		$(if $(PEERS),-zookeeper .cache/peers/zookeeper -nats .cache/peers/nats) \
-		$(if $(APISERVER),-kube-apiserver .cache/peers/kube-apiserver) \
+		$(if $(APISERVER),-kube-apiserver .cache/peers/kube-apiserver -kubecache .cache/peers/kubecache) \
 		-kvctl ../$(BIN)/kvctl -out .cache/results.json $(BENCHFLAGS)
 
 .PHONY: bench-peers
@@ -514,6 +514,10 @@ bench-peers: test/.cache/peers/zookeeper test/.cache/peers/nats
 
 test/.cache/peers/%: test/%
 	GO=$(GO) $< $@
+
+# k8s.io/apiserver needs a newer Go than kvd does. No other target builds this module.
+test/.cache/peers/kubecache: $(wildcard tools/kubecache/*)
+	CGO_ENABLED=0 GOTOOLCHAIN=go1.27.3 $(GO) build -C tools/kubecache -buildvcs=false -ldflags '-s -w' -o $(abspath $@) .
 
 .PHONY: bench-base
 bench-base:

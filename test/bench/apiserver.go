@@ -82,8 +82,7 @@ func (l *apiServerLoad) write(ctx context.Context) error {
 		path := fmt.Sprintf("%s/c%d", configMapsPath, l.random.IntN(configMapCount))
 		return l.server.call(ctx, http.MethodPatch, path, fmt.Sprintf(`{"data":{"at":"%d"}}`, time.Now().UnixNano()))
 	}
-	path := fmt.Sprintf("%s/n%d", leasesPath, (l.writes-l.writes/configMapOneIn)%nodeCount)
-	return l.server.call(ctx, http.MethodPatch, path, fmt.Sprintf(`{"spec":{"holderIdentity":"%d"}}`, time.Now().UnixNano()))
+	return l.server.renewLease(ctx, fmt.Sprintf("n%d", (l.writes-l.writes/configMapOneIn)%nodeCount))
 }
 
 // writeAndSample writes for one compaction interval. Memory rises and falls with each compaction and garbage

@@ -69,7 +69,7 @@ func (g goal) reached(ratio float64) string {
 
 // lines returns the lines of the table.
 func lines() []line {
-	return slices.Concat(apiServerLines(), figures(),
+	return slices.Concat(apiServerLines(), consistentLines(), figures(),
 		memoryLines("Memory after equal work: puts to 10,000 keys", "smallstore", atMost(1)),
 		memoryLines("The same, 4,000 puts a second", "smallstorecalm", atMost(1)),
 		memoryLines("Memory after equal work: gets of 10,000 keys", "memget", atMost(1)),

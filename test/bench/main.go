@@ -128,6 +128,9 @@ func measure(ctx context.Context, o options, log io.Writer) (*results, error) {
 		err = c.isolatedRounds(ctx)
 	}
 	if err == nil {
+		err = c.consistentRounds(ctx)
+	}
+	if err == nil {
 		err = c.fleetRounds(ctx)
 	}
 	if err == nil {
@@ -201,7 +204,7 @@ func (m *measurement) summary() string {
 	if m.Fault != "" {
 		return "FAULT: " + m.Fault
 	}
-	if text := m.summaryOf(linesOfDataSet(path.Dir(m.Workload))); text != "" {
+	if text := m.summaryOf(slices.Concat(consistentLines(), linesOfDataSet(path.Dir(m.Workload)))); text != "" {
 		return text
 	}
 	if m.Workload == transferName {

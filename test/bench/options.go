@@ -21,6 +21,8 @@ type options struct {
 	kvctl           string // the binary for the workload transfer, or empty
 	zookeeper, nats string // the peers; either may be empty
 	apiServer       string // kube-apiserver's binary, or empty
+	kubeCache       string // the binary of tools/kubecache, or empty
+	listRate        int
 	compaction      time.Duration
 	intervals       int
 	transferKeys    int
@@ -64,7 +66,9 @@ func parseOptions(args []string, output io.Writer) (options, error) {
 	f.StringVar(&o.kvctl, "kvctl", "", "kvctl's `binary`, which the workload transfer needs")
 	f.StringVar(&o.zookeeper, "zookeeper", "", "the `script` that test/zookeeper writes, for the peer workloads")
 	f.StringVar(&o.nats, "nats", "", "the NATS server's `binary`, for the peer workloads")
-	f.StringVar(&o.apiServer, "kube-apiserver", "", "kube-apiserver's `binary`, which the workload apiserver needs")
+	f.StringVar(&o.apiServer, "kube-apiserver", "", "kube-apiserver's `binary`, for the workload apiserver and the consistent lists")
+	f.StringVar(&o.kubeCache, "kubecache", "", "the `binary` of tools/kubecache, for the consistent GETs")
+	f.IntVar(&o.listRate, "list-rate", 100, "lists per second, in total, in the manylists workloads")
 	f.DurationVar(&o.compaction, "compaction", 30*time.Second, "kube-apiserver's compaction interval; its own default is 5m")
 	f.IntVar(&o.intervals, "intervals", 4, "compaction intervals that the workload apiserver lasts; the last one is its result")
 	f.IntVar(&o.transferKeys, "transfer-keys", 1_000_000, "keys of 256 B that kvctl exports and imports")
@@ -191,8 +195,8 @@ func (o *options) check(rest []string) error {
 	if o.catchUpWatches < 1 || o.catchUpHistory < 1 {
 		faults = append(faults, errors.New("at least: -catch-up-watches 1, -catch-up-history 1"))
 	}
-	if o.history < 1 {
-		faults = append(faults, errors.New("at least: -history 1"))
+	if o.history < 1 || o.listRate < 1 {
+		faults = append(faults, errors.New("at least: -history 1, -list-rate 1"))
 	}
 	if o.p99Limit <= 0 {
 		faults = append(faults, errors.New("-p99-limit must be positive"))
@@ -211,8 +215,8 @@ func (o *options) check(rest []string) error {
 	if o.transferKeys < 1 || o.kvctl == "" && slices.Contains(o.names(), transferName) {
 		faults = append(faults, errors.New("the workload transfer needs -kvctl and at least -transfer-keys 1"))
 	}
-	if o.intervals < 1 || o.compaction < time.Second || o.apiServer == "" && slices.Contains(o.names(), apiServerName) {
-		faults = append(faults, errors.New("the workload apiserver needs -kube-apiserver, and at least -intervals 1 and -compaction 1s"))
+	if o.intervals < 1 || o.compaction < time.Second {
+		faults = append(faults, errors.New("at least: -intervals 1, -compaction 1s"))
 	}
 	if o.zookeeper == "" && o.nats == "" && len(o.names()) > 0 && slices.ContainsFunc(peerWorkloadNames(), o.wants) {
 		faults = append(faults, errors.New("the peer workloads need -zookeeper or -nats"))
@@ -221,6 +225,9 @@ func (o *options) check(rest []string) error {
 		faults = append(faults, errors.New("-pgo needs -profile"))
 	}
 	for _, name := range o.names() {
+		if missing := o.missingServer(name); missing != "" {
+			faults = append(faults, fmt.Errorf("the workload %s needs %s", name, missing))
+		}
 		if !slices.Contains(workloadNames(), name) {
 			faults = append(faults, fmt.Errorf("no workload %q; there are %s", name, strings.Join(workloadNames(), ", ")))
 		}
@@ -235,7 +242,24 @@ func (o *options) names() []string {
 
 func (o *options) wants(name string) bool {
 	names := o.names()
-	return len(names) == 0 && (name != apiServerName || o.apiServer != "") || slices.Contains(names, name)
+	return len(names) == 0 && o.missingServer(name) == "" || slices.Contains(names, name)
+}
+
+// missingServer returns the flag of the Kubernetes server that a workload needs, if that flag was not given.
+func (o *options) missingServer(name string) string {
+	needsAPIServer, needsKubeCache := name == apiServerName, false
+	for _, w := range consistentWorkloads() {
+		if w.name == name {
+			needsAPIServer, needsKubeCache = !w.kubeCache, w.kubeCache
+		}
+	}
+	switch {
+	case needsAPIServer && o.apiServer == "":
+		return "-kube-apiserver"
+	case needsKubeCache && o.kubeCache == "":
+		return "-kubecache"
+	}
+	return ""
 }
 
 // String lists the options that affect the results.
@@ -254,7 +278,10 @@ func (o *options) String() string {
 	if o.turns > 1 {
 		s += fmt.Sprintf(", %d turns in a round", o.turns)
 	}
-	if o.apiServer != "" {
+	if o.wants("manylists60") || o.wants("manylists1000") {
+		s += fmt.Sprintf(", %d lists per second of 20 resources", o.listRate)
+	}
+	if o.wants(apiServerName) {
 		s += fmt.Sprintf(", kube-apiserver for %d compaction intervals of %v", o.intervals, o.compaction)
 	}
 	if o.profile != "" {
@@ -275,6 +302,9 @@ func workloadNames() []string {
 		names = append(names, w.name)
 	}
 	for _, w := range isolatedWorkloads() {
+		names = append(names, w.name)
+	}
+	for _, w := range consistentWorkloads() {
 		names = append(names, w.name)
 	}
 	for _, w := range fleetWorkloads() {
