@@ -32,7 +32,7 @@ func startKubeAPIServer(ctx context.Context, cs *clusterStage) (*kubeAPIServer, 
 	program.commandLine = func(p *process, _ bool) []string { return kubeAPIServerArgs(p, cs) }
 	s := &kubeAPIServer{token: rand.Text()}
 	s.client.Transport = &http.Transport{
-		TLSClientConfig:     &tls.Config{InsecureSkipVerify: true}, //nolint:gosec // on loopback
+		TLSClientConfig:     &tls.Config{InsecureSkipVerify: true}, // on loopback
 		MaxIdleConnsPerHost: 1000,                                  // Concurrent callers must not repeat their handshakes.
 	}
 	if s.process, err = program.newProcess(apiServerName, filepath.Join(cs.dir, apiServerName)); err != nil {

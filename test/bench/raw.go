@@ -61,7 +61,7 @@ func dial(addr string) (*grpc.ClientConn, error) { return dialWith(addr, insecur
 
 // dialTLS is like dial, but uses TLS. It does not verify the server's certificate, which is self-signed.
 func dialTLS(addr string) (*grpc.ClientConn, error) {
-	return dialWith(addr, credentials.NewTLS(&tls.Config{InsecureSkipVerify: true})) //nolint:gosec // on loopback, for a measurement
+	return dialWith(addr, credentials.NewTLS(&tls.Config{InsecureSkipVerify: true})) // on loopback, for a measurement
 }
 
 func dialWith(addr string, how credentials.TransportCredentials) (*grpc.ClientConn, error) {
