@@ -46,6 +46,7 @@ type fleetWorkload struct {
 	hasNoHistory     bool
 	pausesFollower   bool // a follower misses the history, and needs a snapshot
 	requestsProgress bool
+	stallsClients    bool
 
 	cpuGoal, delayGoal goal
 }
@@ -67,6 +68,7 @@ func fleetWorkloads() []fleetWorkload {
 		{name: "fleetproxy", title: "its proxy killed", disrupt: (*fleetServers).restartProxy, access: byProxy},
 		{name: "fleetpassword", title: "all members killed, passwords", disrupt: crash, access: byPassword},
 		{name: "fleetprogress", title: "all members killed, progress requests", disrupt: crash, requestsProgress: true},
+		{name: "fleetstall", title: "clients stall during a burst", disrupt: (*fleetServers).fillSinks, stallsClients: true},
 	}
 }
 
@@ -131,6 +133,11 @@ func (b *benchmark) runFleet(ctx context.Context, round int, sub *subject, w fle
 		return nil, fmt.Errorf("connect the fleet: %w", err)
 	}
 	defer clients.close()
+	if w.stallsClients {
+		if err := clients.watchBurst(); err != nil {
+			return nil, err
+		}
+	}
 	writable := cs.cluster.members
 	if w.pausesFollower {
 		if writable, err = servers.pauseFollower(ctx); err != nil {

@@ -64,10 +64,10 @@ func (f *fleet) connect(i int, config clientv3.Config, ttl time.Duration) error 
 }
 
 // watch makes several attempts, because etcd sometimes rejects a token that it has just issued.
-func (f *fleet) watch(client *clientv3.Client, key string) error {
+func (f *fleet) watch(client *clientv3.Client, key string, options ...clientv3.OpOption) error {
 	var first clientv3.WatchResponse
 	for range 10 {
-		responses := client.Watch(client.Ctx(), key, clientv3.WithCreatedNotify())
+		responses := client.Watch(client.Ctx(), key, append(options, clientv3.WithCreatedNotify())...)
 		if first = <-responses; first.Created && !first.Canceled {
 			f.running.Go(func() { f.receive(responses) })
 			return nil

@@ -26,6 +26,7 @@ type fleetServers struct {
 	config    clientv3.Config // without endpoints
 	proxy     *process        // nil unless the fleet uses one
 	paused    *process
+	reads     readGate      // of the fleet's connections, if the workload stalls them
 	exitedCPU time.Duration // of the processes that stop has ended
 	profiles  sync.WaitGroup
 }
@@ -96,7 +97,11 @@ func (s *fleetServers) fleetConfig() clientv3.Config {
 	if s.proxy != nil {
 		return s.configFor(s.proxy)
 	}
-	return s.configFor(s.cluster.members...)
+	config := s.configFor(s.cluster.members...)
+	if s.workload.stallsClients {
+		config.DialOptions = append(config.DialOptions, s.reads.dialOption())
+	}
+	return config
 }
 
 func (s *fleetServers) configFor(ps ...*process) clientv3.Config {
