@@ -9,10 +9,12 @@ import (
 	"kvd/internal/state/mvcc"
 )
 
-// A hash runs in slices of at least hashSlice, with a pause after each. The pause leaves a processor, a
-// CPU quota and the disk to requests. With the default CompactionPause, it is as long as the slice. Another
-// setting scales it, and is also its upper limit.
+// A hash works for at least hashSlice, and then pauses for as long. The pause leaves a processor, a CPU quota
+// and the disk to requests.
 const hashSlice = 2 * time.Millisecond
+
+// minPauseDivisor gives the shortest pause of a throttled hash, as a fraction of CompactionPause.
+const minPauseDivisor = 10
 
 // backgroundHasher computes compaction hashes on a separate goroutine, one at a time. A hash reads the whole
 // store, and the applier must not wait for those disk reads. Only the applier calls its methods.
@@ -64,16 +66,25 @@ func (h *backgroundHasher) compute(ctx context.Context, hash *mvcc.CompactionHas
 		if more, err := hash.Step(h.limit); err != nil || !more {
 			return err
 		}
-		if took := time.Since(began); took >= hashSlice {
-			_ = clock.Sleep(ctx, h.pauseAfter(took))
+		if pause := h.pauseAfter(time.Since(began)); pause > 0 {
+			_ = clock.Sleep(ctx, pause)
 			began = time.Now()
 		}
 	}
 	return ctx.Err()
 }
 
-func (h *backgroundHasher) pauseAfter(slice time.Duration) time.Duration {
-	return time.Duration(float64(h.pause) * min(1, float64(slice)/float64(defaultCompactionPause)))
+// pauseAfter returns the pause after a step, given the time since the last pause. Settings that slow the
+// removal down also throttle the hash, which then pauses after every step.
+func (h *backgroundHasher) pauseAfter(worked time.Duration) time.Duration {
+	isThrottled := h.limit < defaultCompactionBatch || h.pause > defaultCompactionPause
+	switch {
+	case isThrottled:
+		return min(max(pauseFactor*worked, h.pause/minPauseDivisor), h.pause)
+	case worked < hashSlice:
+		return 0
+	}
+	return min(worked, h.pause)
 }
 
 // close stops the computation and waits for its goroutine.

@@ -56,7 +56,10 @@ type Options struct {
 
 const queueBytes = 512 << 20 // default of Options.QueueBytes
 
-const defaultCompactionPause = 10 * time.Millisecond
+const (
+	defaultCompactionBatch = 1000
+	defaultCompactionPause = 10 * time.Millisecond
+)
 
 // Complete fills in the defaults and returns all validation errors.
 func (o *Options) Complete() error {
@@ -72,7 +75,7 @@ func (o *Options) Complete() error {
 	o.CatchupBytes = cmp.Or(o.CatchupBytes, 512<<20)
 	o.MaxSnapshots = cmp.Or(o.MaxSnapshots, 5)
 	o.MaxSegments = cmp.Or(o.MaxSegments, 5)
-	o.CompactionBatch = cmp.Or(o.CompactionBatch, 1000)
+	o.CompactionBatch = cmp.Or(o.CompactionBatch, defaultCompactionBatch)
 	o.CompactionPause = cmp.Or(o.CompactionPause, defaultCompactionPause)
 	o.SlowApply = cmp.Or(o.SlowApply, 100*time.Millisecond)
 	var errs []error

@@ -10,7 +10,8 @@ import (
 // the defaults, 1000 records are removed at least every 30 ms plus the duration of the step.
 const maxPauseMultiple = 3
 
-// pauseFactor is the length of the pause after a removal step, as a multiple of the step's duration.
+// pauseFactor is the length of the pause after a step of the removal or of a throttled hash, as a multiple of
+// the step's duration.
 const pauseFactor = 4
 
 // maxStepBatches limits the size of a removal step, in multiples of CompactionBatch.

@@ -71,8 +71,8 @@ func TestCompactionRunsInStepsWithPauses(t *testing.T) {
 		if n := r.View().Counts().Removed; n != removals {
 			t.Errorf("%d records were removed, want %d", n, removals)
 		}
-		// Storing the last rows takes some more time.
-		least := removals / sweepPiece * sweepPause
+		// The hash comes first, with shorter pauses. Storing the last rows takes some more time.
+		least := removals / sweepPiece * (sweepPause + sweepPause/minPauseDivisor)
 		if took := time.Since(began); took < least || took > least+500*time.Millisecond {
 			t.Errorf("it took %v, want %v and a little", took, least)
 		}
@@ -171,15 +171,22 @@ func TestLaterCompactionDiscardsRunningHash(t *testing.T) {
 	})
 }
 
-func TestHashPausesInProportionToItsWork(t *testing.T) {
-	for _, c := range []struct{ setting, slice, want time.Duration }{
-		{defaultCompactionPause, hashSlice, hashSlice},
-		{defaultCompactionPause, time.Second, defaultCompactionPause},
-		{10 * defaultCompactionPause, hashSlice, 10 * hashSlice},
-		{defaultCompactionPause / 10, hashSlice, hashSlice / 10},
+func TestOnlySlowerSettingsThrottleTheHash(t *testing.T) {
+	const batch, pause, ms = defaultCompactionBatch, defaultCompactionPause, time.Millisecond
+	for _, c := range []struct {
+		batch               int
+		pause, worked, want time.Duration
+	}{
+		{batch, pause, ms, 0},
+		{batch, pause, 3 * ms, 3 * ms},
+		{batch, pause, time.Second, pause},
+		{10 * batch, ms, 3 * ms, ms},
+		{batch / 10, pause, 0, ms},
+		{batch, 100 * ms, ms, 10 * ms},
+		{10 * batch, 100 * ms, 5 * ms, 20 * ms},
 	} {
-		if got := newBackgroundHasher(1, c.setting).pauseAfter(c.slice); got != c.want {
-			t.Errorf("with a setting of %v, the pause after %v is %v, want %v", c.setting, c.slice, got, c.want)
+		if got := newBackgroundHasher(c.batch, c.pause).pauseAfter(c.worked); got != c.want {
+			t.Errorf("%+v: the pause is %v", c, got)
 		}
 	}
 }

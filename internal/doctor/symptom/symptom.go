@@ -60,7 +60,8 @@ const (
 
 // HashesMissingRemedy is the remedy for HashesMissing, in the log and in doctor.
 const HashesMissingRemedy = "compact less often (auto-compaction-retention, or kube-apiserver's --etcd-compaction-interval), " +
-	"lower compaction-sleep-interval, or give the member enough memory to cache its database"
+	"remove any compaction-sleep-interval or compaction-batch-limit that slows compaction down, " +
+	"or give the member enough memory to cache its database"
 
 // Kinds returns all kinds, causes before their consequences.
 func Kinds() []Kind {

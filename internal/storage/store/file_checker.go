@@ -121,7 +121,7 @@ func (c *fileChecker) tree(id uint64, in bounds, depth int) error {
 	if err != nil {
 		return err
 	}
-	switch flags := byteOrder.Uint16(page[8:]); flags {
+	switch flags := pageFlags(page); flags {
 	case branchPage:
 		return c.branch(id, page, in, depth)
 	case leafPage:
@@ -146,7 +146,7 @@ func (c *fileChecker) page(id uint64) ([]byte, error) {
 	if self := byteOrder.Uint64(head); self != id {
 		return nil, formatErrorf("page %d at offset %d has page number %d in its header", id, at, self)
 	}
-	last := id + uint64(byteOrder.Uint32(head[12:]))
+	last := id + uint64(overflowPages(head))
 	if last >= c.highWater {
 		return nil, formatErrorf("page %d at offset %d overflows to page %d, but the file has %d pages", id, at, last, c.highWater)
 	}
@@ -180,7 +180,7 @@ func (c *fileChecker) markSeen(id uint64) bool {
 }
 
 func (c *fileChecker) branch(id uint64, page []byte, in bounds, depth int) error {
-	rows := int(byteOrder.Uint16(page[10:]))
+	rows := rowCount(page)
 	if rows == 0 {
 		return formatErrorf("page %d: branch has no children", id)
 	}
@@ -262,7 +262,7 @@ func (c *fileChecker) leaf(id uint64, page []byte, in bounds, depth int) error {
 	prefetchKeys(page)
 	var before []byte
 	var sum KeySum
-	for i := range int(byteOrder.Uint16(page[10:])) {
+	for i := range rowCount(page) {
 		row, err := rowAt(id, page, i)
 		if err != nil {
 			return err
@@ -298,7 +298,7 @@ func (c *fileChecker) leaf(id uint64, page []byte, in bounds, depth int) error {
 
 // prefetchKeys prefetches the keys of a leaf. The leaf has not been validated yet.
 func prefetchKeys(page []byte) {
-	end := min(headerBytes+int(byteOrder.Uint16(page[10:]))*rowBytes, len(page))
+	end := min(headerBytes+rowCount(page)*rowBytes, len(page))
 	for at := headerBytes; at+rowBytes <= end; at += rowBytes {
 		if key := uint64(at) + uint64(byteOrder.Uint32(page[at+4:])); key < uint64(len(page)) {
 			prefetch.Ends(unsafe.Pointer(&page[key]), int(min(uint64(byteOrder.Uint32(page[at+8:])), uint64(len(page))-key)))
@@ -323,7 +323,7 @@ func (c *fileChecker) bucket(id uint64, value []byte, depth int) error {
 		return c.tree(root, bounds{}, depth+1)
 	}
 	page := value[bucketBytes:]
-	if len(page) < headerBytes || byteOrder.Uint16(page[8:]) != leafPage || depth > maxDepth {
+	if len(page) < headerBytes || pageFlags(page) != leafPage || depth > maxDepth {
 		return formatErrorf("page %d: inline bucket has no valid leaf page", id)
 	}
 	return c.leaf(id, page, bounds{}, depth+1)

@@ -31,6 +31,11 @@ const (
 
 var byteOrder = binary.NativeEndian
 
+// These functions decode the header of a page.
+func pageFlags(page []byte) uint16     { return byteOrder.Uint16(page[8:]) }
+func rowCount(page []byte) int         { return int(byteOrder.Uint16(page[10:])) }
+func overflowPages(page []byte) uint32 { return byteOrder.Uint32(page[12:]) }
+
 // sealMeta sets the last four fields of the meta record m.
 func sealMeta(m []byte, freelist, highWater, tx uint64) {
 	byteOrder.PutUint64(m[32:], freelist)

@@ -94,7 +94,7 @@ func (r *fileReader) Prefetch(bucket Bucket, from []byte, rows, size int) {
 		for i, at := range leaves {
 			page := r.pageAt(at)
 			r.willNeed(ends[i], at+int64(len(page)))
-			rows -= int(byteOrder.Uint16(page[10:]))
+			rows -= rowCount(page)
 			size -= len(page)
 			if rows <= 0 || size <= 0 {
 				return
@@ -110,12 +110,12 @@ func (r *fileReader) leavesFrom(root uint64, key []byte) (leaves []int64, next [
 	var parent []byte
 	var index, count int
 	page := r.pageAt(int64(root) * pageSize)
-	for byteOrder.Uint16(page[8:]) == branchPage {
+	for pageFlags(page) == branchPage {
 		if index+1 < count {
 			_, next = branchRow(parent, index+1)
 		}
 		parent = page
-		count = int(byteOrder.Uint16(parent[10:]))
+		count = rowCount(parent)
 		index = sort.Search(count-1, func(i int) bool {
 			_, first := branchRow(parent, i+1)
 			return bytes.Compare(first, key) > 0
@@ -153,6 +153,6 @@ func (r *fileReader) requestFirstPages(leaves []int64, pageSize int64) (ends []i
 func (r *fileReader) pageAt(offset int64) []byte {
 	info := r.handle.db.Info()
 	file := unsafe.Slice(*(**byte)(unsafe.Pointer(&info.Data)), r.tx.Size()) // The mapping is not Go's memory.
-	pages := 1 + int64(byteOrder.Uint32(file[offset+12:]))
+	pages := 1 + int64(overflowPages(file[offset:]))
 	return file[offset:][:pages*int64(info.PageSize)]
 }

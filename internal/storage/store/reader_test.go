@@ -81,7 +81,7 @@ func TestLeavesAreListedOnceInKeyOrder(t *testing.T) {
 		var leaves []int64
 		leaves, from = r.leavesFrom(uint64(r.tx.Bucket([]byte(Key)).Root()), from)
 		for _, at := range leaves {
-			rows += int(byteOrder.Uint16(r.pageAt(at)[10:]))
+			rows += rowCount(r.pageAt(at))
 		}
 		if from != nil && !bytes.Equal(from, revision(rows)) {
 			t.Fatalf("after %d rows, the next leaf begins at %x", rows, from)
