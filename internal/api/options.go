@@ -44,8 +44,6 @@ type Options struct {
 	// ProgressInterval is the interval of progress notifications for idle watchers. The default is
 	// 10 minutes, and the minimum is 100 ms.
 	ProgressInterval time.Duration
-	// EagerProgress enables the notifications of package eager.
-	EagerProgress bool
 	// SlowRequest is the latency above which a unary request is logged. The default is 300 ms.
 	SlowRequest time.Duration
 	// Election is the election timeout. Streams that require a leader are closed after three

@@ -100,10 +100,7 @@ func (w *watches) watchKeys(c *streamCall) error {
 		idle:     map[*watch.Watcher]bool{},
 		guard:    newWatchGuard(w, c),
 
-		eagerMode: eager.Off,
-	}
-	if w.o.EagerProgress {
-		s.eagerMode = eager.ModeOf(func(key string) []string { return rpc.Metadata(ctx, key) })
+		eagerMode: eager.ModeOf(ctx, rpc.Metadata),
 	}
 	s.sender.JoinQueueing(&w.senders, c.stream, s.sendPending)
 	s.sink = w.hub.NewSinkFunc(s.sender.Ready)

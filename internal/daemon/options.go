@@ -159,6 +159,8 @@ func (s *settings) watchOptions(processors admission.Processors) watch.Options {
 		TotalBytes: int(s.limit.ForBuffers().Budget(256<<20, memlimit.WatchDivisor)),
 		LargeBytes: s.largeRevision(),
 		Processors: processors,
+
+		EagerProgress: s.config.Gates.On(config.WatchEagerProgress),
 	}
 }
 
@@ -179,7 +181,6 @@ func (s *settings) apiOptions(plaintext []string) api.Options {
 		QuotaBytes:       c.Store.QuotaBytes,
 		Index:            api.IndexLimits{Quota: s.indexQuota(), Ceiling: s.indexCeiling()},
 		ProgressInterval: c.Watch.ProgressInterval,
-		EagerProgress:    c.Gates.On(config.WatchEagerProgress),
 		StreamStall:      cmp.Or(c.Watch.StallTimeout, off),
 		SlowRequest:      c.Limits.WarnUnary,
 		Election:         c.Raft.ElectionTimeout,

@@ -199,7 +199,7 @@ func (s *watchStream) progress() {
 	ws := s.shared
 	ws.mu.Lock()
 	defer ws.mu.Unlock()
-	if s.eagerMode != eager.Off {
+	if ws.isEager && s.eagerMode != eager.Off {
 		ws.eager.Requested(s)
 	}
 	upstreams := map[*upstreamWatch]bool{}

@@ -85,7 +85,7 @@ func TestProgressIsMonotonic(t *testing.T) {
 	s := &watchStream{shared: ws, limit: watchBuffer}
 	s.sender.Join(&p.streams.senders, nil, func() {})
 	w := &clientWatch{stream: s}
-	w.subscription = subscription{subscriber: w, confirmed: true, progress: true, next: 5}
+	w.subscription = subscription{subscriber: w, confirmed: true, key: watchKey{progress: true}, next: 5}
 	s.watches = map[int64]*clientWatch{0: w}
 	ws.mu.Lock()
 	behind := upstreamOf(5, &subscription{subscriber: &headerRequest{}, confirmed: true, next: 5})
@@ -128,7 +128,6 @@ func TestNoProgressIsNotifiedBeforeTheStartRevision(t *testing.T) {
 	h := newHistory()
 	h.tick = make(chan struct{})
 	_, conn := startProxy(t, Options{}, startFake(t, h))
-	now := watchK(t, conn, 0)
 	s := testkit.Value(pb.NewWatchClient(conn).Watch(t.Context()))(t)
 	for _, start := range []int64{0, 4} {
 		create := &pb.WatchCreateRequest{Key: []byte("k"), StartRevision: start, ProgressNotify: true}
@@ -138,7 +137,7 @@ func TestNoProgressIsNotifiedBeforeTheStartRevision(t *testing.T) {
 		}
 	}
 	h.tick <- struct{}{}
-	now.until(h.put("k", "v"))
+	h.put("k", "v")
 	for reported := 0; ; {
 		r := testkit.Value(s.Recv())(t)
 		if len(r.Events) > 0 {

@@ -39,7 +39,7 @@ type watchStream struct {
 	read    chan struct{}  // capacity 1; signals that the queue has space
 
 	eagerMode eager.Mode
-	notified  int64 // newest revision that a progress response or an eager notification has reported; guarded by watches.mu
+	notified  int64 // eager notifications must report a later revision; guarded by watches.mu
 }
 
 // clientWatch is one watch of a client. As in watchStream, the fields used for every event come
@@ -96,6 +96,9 @@ func (w *clientWatch) events(r *response, first bool) bool {
 		if tail = r.since(w.next); len(tail) == 0 {
 			return true
 		}
+	}
+	if r.events == 0 { // A later eager notification must not be behind this periodic one.
+		w.stream.notified = max(w.stream.notified, r.revision-1)
 	}
 	m := r.same
 	if r.sameID != w.id || len(tail) != len(r.tail) {
@@ -164,10 +167,7 @@ func (ss *watchStreams) serve(in rpc.Stream) error {
 		ended:   make(chan error, 1),
 		read:    make(chan struct{}, 1),
 
-		eagerMode: eager.Off,
-	}
-	if ss.shared.isEager {
-		s.eagerMode = eager.ModeOf(func(key string) []string { return rpc.Metadata(in.Context(), key) })
+		eagerMode: eager.ModeOf(in.Context(), rpc.Metadata),
 	}
 	s.sender.Join(&ss.senders, rpc.PeerOf(in.Context()), s.turn)
 	defer s.detachAll()

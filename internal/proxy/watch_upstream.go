@@ -255,7 +255,7 @@ func (u *upstreamWatch) handle(r *response) (ended bool) {
 		u.progressedLocked(r)
 		for s := range u.subscriptions {
 			// skip a subscription that has newer events from a member that was ahead
-			if u.key.progress && s.confirmed && s.from <= r.revision && s.next <= r.revision+1 {
+			if s.key.progress && s.confirmed && s.from <= r.revision && s.next <= r.revision+1 {
 				s.subscriber.events(r, false)
 			}
 		}

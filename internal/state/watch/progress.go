@@ -11,7 +11,7 @@ func (s *Sink) RequestProgress(eagerly bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.leaveIdle()
-	if eagerly && !s.closing {
+	if eagerly && h.options.EagerProgress && !s.closing {
 		h.eager.Requested(eagerSink{s})
 	}
 	s.mu.Lock()

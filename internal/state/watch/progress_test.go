@@ -11,6 +11,7 @@ import (
 // afterEagerRequest runs f in fake time with a sink that has one watcher of "a", and has taken the reply to
 // an eager progress request at revision 2.
 func afterEagerRequest(t *testing.T, o Options, f func(k *keyspace, s *Sink, w *Watcher)) {
+	o.EagerProgress = true
 	synctest.Test(t, func(t *testing.T) {
 		k := newKeyspace(t, o)
 		k.run()
@@ -108,5 +109,21 @@ func TestEagerProgressDoesNotCoverAnUnsyncedWatcher(t *testing.T) {
 			}
 		}
 		k.expectEager(s, last)
+	})
+}
+
+func TestPeriodicNotificationDoesNotOvertakeAnEagerOne(t *testing.T) {
+	afterEagerRequest(t, Options{}, func(k *keyspace, s *Sink, w *Watcher) {
+		for range 2 {
+			k.put("other", "")
+			time.Sleep(time.Second + eager.Spacing/2)
+		}
+		if rev, ok := w.Progress(); ok {
+			t.Errorf("progress at revision %d while revision 3 is queued", rev)
+		}
+		k.expectEager(s, 3)
+		if rev, ok := w.Progress(); !ok || rev != 4 {
+			t.Errorf("progress at revision %d (%t) with an empty sink, want 4", rev, ok)
+		}
 	})
 }

@@ -40,6 +40,7 @@ type Sink struct {
 	sending         int  // size of the message that Take last returned; charged until the next Take
 	overdrawn       bool // the sink holds its owner's overdraft until it has sent everything
 	replies         int  // number of queued replies
+	queuedProgress  int  // number of those that are Progress messages
 	pendingProgress int  // progress requests that the hub has not replied to yet
 	// epoch is incremented by each message that addresses the whole stream. Events are never
 	// appended to a message of an earlier epoch, because they would overtake a Progress message
@@ -107,6 +108,9 @@ func (s *Sink) Take() *Message {
 		if m.Watcher.lastMessage == m {
 			m.Watcher.lastMessage = nil
 		}
+	}
+	if m.Kind == Progress {
+		s.queuedProgress--
 	}
 	if m.Kind != Events {
 		s.replies--
@@ -249,6 +253,9 @@ func (s *Sink) pushReply(m *Message) {
 	} else {
 		m.Watcher.lastMessage = nil
 	}
+	if m.Kind == Progress {
+		s.queuedProgress++
+	}
 	s.replies++
 	s.appendLocked(m)
 	s.notify()
@@ -346,11 +353,11 @@ func (s *Sink) blockIfFull(w *Watcher) bool {
 	return true
 }
 
-// hasQueued reports whether a message for w is queued.
+// hasQueued reports whether a message for w is queued, including a Progress message for all watchers.
 func (s *Sink) hasQueued(w *Watcher) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return w.queued > 0
+	return w.queued > 0 || s.queuedProgress > 0
 }
 
 func signal(c chan struct{}) {

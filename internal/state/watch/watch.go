@@ -55,6 +55,8 @@ type Options struct {
 
 	// MaxBatchDelay limits how long new events accumulate while earlier ones are being sent.
 	MaxBatchDelay time.Duration // default 10 ms
+
+	EagerProgress bool // enables the notifications of package eager
 }
 
 func (o Options) complete() Options {

@@ -65,7 +65,7 @@ func (r *fileReader) willNeed(from, to int64) {
 	data := r.handle.db.Info().Data
 	for to = min(to, r.tx.Size()); from < to; from += readAheadBytes {
 		length := min(readAheadBytes, to-from)
-		unix.Syscall(unix.SYS_MADVISE, data+uintptr(from), uintptr(length), unix.MADV_WILLNEED) //nolint:errcheck // only speed depends on it
+		unix.Syscall(unix.SYS_MADVISE, data+uintptr(from), uintptr(length), unix.MADV_WILLNEED) //nolint:errcheck // It is only a hint.
 	}
 }
 

@@ -98,6 +98,7 @@ func (n *Notifier) runRound() {
 			isDone = false
 		}
 	}
+	pause = min(pause, Window) // By then, these streams have left or sent another request.
 	n.nextRound = now.Add(pause)
 	if !isDone {
 		n.schedule(pause)

@@ -1,6 +1,7 @@
 package eager
 
 import (
+	"context"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -114,7 +115,7 @@ func TestModeFollowsTheMetadata(t *testing.T) {
 		{"", "grpc-go/1.83.2", Plain}, {"off", "grpc-go/1.83.2", Off}, {"", ProxyAgent + "A", Off}, {"marked", ProxyAgent + "A", Marked},
 	} {
 		sent := map[string][]string{Key: {c.value}, "user-agent": {c.agent}}
-		if got := ModeOf(func(key string) []string { return sent[key] }); got != c.want {
+		if got := ModeOf(t.Context(), func(_ context.Context, key string) []string { return sent[key] }); got != c.want {
 			t.Errorf("%v: got %s, want %s", sent, got, c.want)
 		}
 	}

@@ -1,6 +1,7 @@
 package eager
 
 import (
+	"context"
 	"slices"
 	"strings"
 )
@@ -28,9 +29,9 @@ const ProxyAgent = "kvd-proxy/"
 // ModeOf returns a stream's mode, given a function that looks up its metadata. A proxy gets no
 // notifications unless it asks for them, because the proxies of kvd 1.14 and earlier would take them
 // for responses.
-func ModeOf(metadata func(key string) []string) Mode {
-	values := metadata(Key)
-	agents := metadata("user-agent")
+func ModeOf(ctx context.Context, metadata func(ctx context.Context, key string) []string) Mode {
+	values := metadata(ctx, Key)
+	agents := metadata(ctx, "user-agent")
 	isProxy := len(agents) > 0 && strings.HasPrefix(agents[0], ProxyAgent)
 	switch {
 	case slices.Contains(values, string(Marked)):
