@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"kvd/internal/state/watch/eager"
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
@@ -149,6 +150,29 @@ func TestProgressNotificationsAreSentOnlyIfRequested(t *testing.T) {
 		if !ok || !proto.Equal(r, want) {
 			t.Errorf("%s: %s, want {%s}", one.name, a, text(want))
 		}
+	}
+}
+
+// Apart from its eager notifications, a stream matches etcd's. They end with the first watcher that has not asked for them.
+func TestComparisonPermitsEagerProgressOnlyWhileAStreamQualifies(t *testing.T) {
+	oracle.AlsoViaProxy(t)
+	t.Parallel()
+	s := newSession(t, oracle.Etcd(t), oracle.Kvd(t), nil)
+	s.play(watchCreate(0, &pb.WatchCreateRequest{Key: []byte("a"), ProgressNotify: true}))
+	w := s.target.streams[0]
+	testkit.Eventually(t, "an eager notification", func() bool {
+		s.play(watchProgress(0), put("a", "1"))
+		return w.until(eager.Window, func() bool { return len(w.marked) > 0 })
+	})
+	s.play(watchProgress(0), watchCreate(0, &pb.WatchCreateRequest{Key: []byte("b")}), put("other", "1"), put("a", "2"))
+	if d := s.finish(); d != nil {
+		t.Fatal(d)
+	}
+	w.mu.Lock()
+	w.fileLocked(&pb.WatchResponse{WatchId: eager.MarkedID})
+	w.mu.Unlock()
+	if s.settleWatchers() == nil {
+		t.Error("the comparison accepts a notification on a stream that no longer qualifies")
 	}
 }
 

@@ -30,6 +30,28 @@ type watching struct {
 	watchers map[int64]*watcher
 	stuck    map[int64]bool // IDs that a compaction has ended and the client has not canceled
 	control  int            // control messages that were compared
+
+	requested bool         // progress was requested while all watchers had progress_notify
+	eagerAt   map[int]bool // the numbers of control messages after which kvd may send an eager notification
+}
+
+// wantsProgress reports whether all watchers have asked for progress notifications.
+func (w *watching) wantsProgress() bool {
+	for _, one := range w.watchers {
+		if !one.progress {
+			return false
+		}
+	}
+	return len(w.watchers)+len(w.stuck) > 0
+}
+
+// permitEager permits eager notifications from a number of control messages on, if the stream qualifies now.
+func (w *watching) permitEager(from int) {
+	if w.requested && w.wantsProgress() && len(w.stuck) == 0 {
+		for at := from; at <= w.control; at++ {
+			w.eagerAt[at] = true
+		}
+	}
 }
 
 // A watcher is one that both servers have announced.
@@ -38,6 +60,7 @@ type watcher struct {
 	from     int64  // first revision it delivers
 	start    int64  // as requested
 	live     bool   // read no history
+	progress bool   // asked for progress notifications
 	put, del bool   // filtered out
 	at       int    // index in history of the next event to consider
 	seen     int    // events that were compared

@@ -116,7 +116,5 @@ func watchCancel(stream int, id int64) op {
 }
 
 func watchProgress(stream int) op {
-	return op{method: methodWatch, stream: stream, req: &pb.WatchRequest{
-		RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}},
-	}}
+	return op{method: methodWatch, stream: stream, req: oracle.ProgressRequest()}
 }

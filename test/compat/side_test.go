@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"kvd/internal/state/watch/eager"
 	"kvd/test/oracle"
 )
 
@@ -196,6 +197,10 @@ type watchStream struct {
 	control []*pb.WatchResponse // created, cancelled and progress answers, in order
 	events  map[int64][]*pb.WatchResponse
 	ended   error // set when the stream is over
+
+	marked    []int           // for each marked eager notification, the number of control messages before it
+	covered   map[int64]int64 // by watcher, the revision of the stream's last progress message since its creation
+	overtaken event           // an event that came after a progress message that covers it
 }
 
 // open starts a Watch RPC; it ends with the session.
@@ -208,7 +213,9 @@ func (s *side) open(md metadata.MD) (*watchStream, error) {
 	if err != nil {
 		return nil, err
 	}
-	w := &watchStream{stream: stream, moved: make(chan struct{}), events: map[int64][]*pb.WatchResponse{}}
+	w := &watchStream{
+		stream: stream, moved: make(chan struct{}), events: map[int64][]*pb.WatchResponse{}, covered: map[int64]int64{},
+	}
 	go w.receive()
 	return w, nil
 }
@@ -217,19 +224,46 @@ func (w *watchStream) receive() {
 	for {
 		resp, err := w.stream.Recv()
 		w.mu.Lock()
-		switch {
-		case err != nil:
+		if err != nil {
 			w.ended = err
-		case len(resp.Events) > 0 && !resp.Created && !resp.Canceled:
-			w.events[resp.WatchId] = append(w.events[resp.WatchId], resp)
-		default:
-			w.control = append(w.control, resp)
+		} else {
+			w.checkOrderLocked(resp)
+			w.fileLocked(resp)
 		}
 		close(w.moved)
 		w.moved = make(chan struct{})
 		w.mu.Unlock()
 		if err != nil {
 			return
+		}
+	}
+}
+
+func (w *watchStream) fileLocked(resp *pb.WatchResponse) {
+	switch {
+	case resp.Created || resp.Canceled:
+		w.control = append(w.control, resp)
+	case len(resp.Events) > 0:
+		w.events[resp.WatchId] = append(w.events[resp.WatchId], resp)
+	case resp.WatchId == eager.MarkedID:
+		w.marked = append(w.marked, len(w.control))
+	default:
+		w.control = append(w.control, resp)
+	}
+}
+
+func (w *watchStream) checkOrderLocked(resp *pb.WatchResponse) {
+	switch {
+	case resp.Canceled:
+	case resp.Created:
+		w.covered[resp.WatchId] = 0
+	case len(resp.Events) > 0:
+		if resp.Events[0].Kv.ModRevision <= w.covered[resp.WatchId] {
+			w.overtaken = resp.Events[0]
+		}
+	case resp.WatchId == -1 || resp.WatchId == eager.MarkedID:
+		for id := range w.covered {
+			w.covered[id] = resp.Header.GetRevision()
 		}
 	}
 }

@@ -9,8 +9,10 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 
+	"kvd/internal/state/watch/eager"
 	"kvd/test/oracle"
 )
 
@@ -21,6 +23,7 @@ func (s *session) watch(o op) *difference {
 	if err != nil {
 		return &difference{what: err.Error()}
 	}
+	defer known.permitEager(known.control) // A notification may precede the answer.
 	req := o.req.(*pb.WatchRequest)
 	answered := true
 	switch union := req.RequestUnion.(type) {
@@ -37,6 +40,7 @@ func (s *session) watch(o op) *difference {
 			return d
 		}
 		answered = s.model.answersProgress(known)
+		known.requested = known.requested || known.wantsProgress()
 	case nil:
 		answered = false
 	}
@@ -94,19 +98,20 @@ func (s *session) read(stream int, known *watching) *difference {
 	return d
 }
 
-// streamOf returns the stream of an op, opening it on both servers if needed.
+// streamOf returns the stream of an op, opening it on both servers if needed. kvd is asked to mark its eager
+// notifications, so that checkEagerProgress sees them, and all other messages must match etcd's.
 func (s *session) streamOf(o op) (*watching, error) {
 	if known, ok := s.model.streams[o.stream]; ok {
 		return known, nil
 	}
 	for _, one := range s.sides() {
-		w, err := one.open(o.md)
+		w, err := one.open(metadata.Join(o.md, metadata.Pairs(eager.Key, string(eager.Marked))))
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", one.name, err)
 		}
 		one.streams[o.stream] = w
 	}
-	known := &watching{watchers: map[int64]*watcher{}, stuck: map[int64]bool{}}
+	known := &watching{watchers: map[int64]*watcher{}, stuck: map[int64]bool{}, eagerAt: map[int]bool{}}
 	s.model.streams[o.stream] = known
 	return known, nil
 }
@@ -145,6 +150,7 @@ func (s *session) created(o op, known *watching, req *pb.WatchCreateRequest, a *
 	if w.from == 0 {
 		w.from = s.model.revision + 1
 	}
+	w.progress = req.ProgressNotify
 	w.live = w.from > s.model.revision
 	s.model.behind = s.model.behind || !w.live
 	w.put = slices.Contains(req.Filters, pb.WatchCreateRequest_NOPUT)
@@ -165,6 +171,25 @@ func (s *session) settleWatchers() *difference {
 				return d
 			}
 		}
+		if d := s.checkEagerProgress(stream, known); d != nil {
+			return d
+		}
+	}
+	return nil
+}
+
+// checkEagerProgress requires that kvd has notified a stream only while it qualified, and never ahead of an event.
+func (s *session) checkEagerProgress(stream int, known *watching) *difference {
+	w := s.target.streams[stream]
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for _, at := range w.marked {
+		if !known.eagerAt[at] {
+			return &difference{what: fmt.Sprintf("stream %d does not qualify for the eager notification after %d messages", stream, at)}
+		}
+	}
+	if w.overtaken != nil {
+		return &difference{what: fmt.Sprintf("progress on stream %d has overtaken an event", stream), target: text(w.overtaken)}
 	}
 	return nil
 }
@@ -321,6 +346,9 @@ func (s *session) forget(stream int, id int64) {
 // strays returns messages that came though none was due.
 func (s *session) strays() *difference {
 	for stream, known := range s.model.streams {
+		if d := s.checkEagerProgress(stream, known); d != nil {
+			return d
+		}
 		for _, one := range s.sides() {
 			w := one.streams[stream]
 			w.mu.Lock()

@@ -145,3 +145,8 @@ func Op(request proto.Message) *pb.RequestOp {
 func Watch(create *pb.WatchCreateRequest) *pb.WatchRequest {
 	return &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}
 }
+
+// ProgressRequest returns the request that asks a watch stream for its progress.
+func ProgressRequest() *pb.WatchRequest {
+	return &pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}}
+}
