@@ -72,6 +72,33 @@ type driver interface {
 	put(c *client, timeout time.Duration) error
 	// read makes a serializable read, and returns the revision of the response.
 	read(c *client, timeout time.Duration) (int64, error)
+	// watch watches a key with progress_notify, and requests progress once. The caller must receive from
+	// the channel until ctx ends.
+	watch(ctx context.Context, c *client, key string) <-chan update
+}
+
+// An update is an event, a progress notification, or the failure of a watch.
+type update struct {
+	revision int64
+	isEvent  bool
+	err      error
+}
+
+// forward sends the updates in a response, unless ctx has ended.
+func forward(ctx context.Context, to chan<- update, r *pb.WatchResponse, err error) {
+	var updates []update
+	for _, e := range r.Events {
+		updates = append(updates, update{revision: e.Kv.ModRevision, isEvent: true})
+	}
+	if err != nil || len(updates) == 0 && !r.Created {
+		updates = append(updates, update{revision: r.Header.GetRevision(), err: err})
+	}
+	for _, u := range updates {
+		select {
+		case to <- u:
+		case <-ctx.Done():
+		}
+	}
 }
 
 const key = "key"
@@ -119,18 +146,32 @@ func (d *goDriver) read(c *client, timeout time.Duration) (int64, error) {
 	return response.Header.Revision, nil
 }
 
+func (d *goDriver) watch(ctx context.Context, c *client, key string) <-chan update {
+	updates := make(chan update)
+	responses := d.connect(c).Watch(ctx, key, clientv3.WithProgressNotify())
+	testkit.Must(d.cluster.t, d.connect(c).RequestProgress(ctx))
+	go func() {
+		for r := range responses {
+			forward(ctx, updates, &pb.WatchResponse{Header: r.Header, Events: r.Events}, r.Err())
+		}
+	}()
+	return updates
+}
+
 // processDriver uses a program in testdata, whose arguments are the CA file and the server name.
 // For each line of input, the program starts a request:
 //
 //	NUMBER ADDRESS,ADDRESS,… POLICY plaintext|tls TIMEOUT_SECONDS WAIT_FOR_READY METHOD HEX_REQUEST
 //
 // Requests with the same addresses share a channel. When a request ends, the program prints
-// "NUMBER OK HEX_RESPONSE" or "NUMBER CODE MESSAGE".
+// "NUMBER OK HEX_RESPONSE" or "NUMBER CODE MESSAGE". For the method Watch, HEX_REQUEST is a list with
+// commas, and the program prints "NUMBER MORE HEX_RESPONSE" for each response.
 type processDriver struct {
+	t       *testing.T
 	input   io.Writer
 	exited  chan struct{}
 	sent    atomic.Int64
-	pending sync.Map // from NUMBER to the channel that receives the rest of the line
+	pending sync.Map // from NUMBER to the function that receives the rest of each line
 }
 
 func (c *cluster) startDriver(l library) driver {
@@ -144,15 +185,18 @@ func (c *cluster) startDriver(l library) driver {
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	log := new(testkit.Log)
 	cmd.Stderr = log
-	d := &processDriver{input: testkit.Value(cmd.StdinPipe())(t), exited: make(chan struct{})}
+	d := &processDriver{t: t, input: testkit.Value(cmd.StdinPipe())(t), exited: make(chan struct{})}
 	output := bufio.NewScanner(testkit.Value(cmd.StdoutPipe())(t))
 	testkit.Must(t, cmd.Start())
 	go func() {
 		defer close(d.exited)
 		for output.Scan() {
 			number, outcome, _ := strings.Cut(output.Text(), " ")
-			if done, ok := d.pending.LoadAndDelete(number); ok {
-				done.(chan string) <- outcome
+			if receive, ok := d.pending.Load(number); ok {
+				receive.(func(string))(outcome)
+			}
+			if !strings.HasPrefix(outcome, "MORE ") {
+				d.pending.Delete(number)
 			}
 		}
 		err := cmd.Wait()
@@ -164,31 +208,46 @@ func (c *cluster) startDriver(l library) driver {
 	return d
 }
 
-func (d *processDriver) call(c *client, timeout time.Duration, method string, request, response proto.Message) error {
-	body, err := proto.Marshal(request)
+// start starts a call, and has its lines of output passed to receive.
+func (d *processDriver) start(c *client, timeout time.Duration, method string, receive func(string), requests ...proto.Message) error {
+	var bodies []string
+	for _, request := range requests {
+		body, err := proto.Marshal(request)
+		if err != nil {
+			return err
+		}
+		bodies = append(bodies, hex.EncodeToString(body))
+	}
+	number := strconv.FormatInt(d.sent.Add(1), 10)
+	d.pending.Store(number, receive)
+	_, err := fmt.Fprintln(d.input, number, strings.Join(c.addresses(), ","), c.policy, c.security,
+		int(timeout.Seconds()), c.waits, method, strings.Join(bodies, ","))
+	return err
+}
+
+// decode returns an outcome as an error unless it has the prefix.
+func decode(outcome, prefix string, response proto.Message) error {
+	encoded, ok := strings.CutPrefix(outcome, prefix)
+	if !ok {
+		return errors.New(outcome)
+	}
+	body, err := hex.DecodeString(encoded)
 	if err != nil {
 		return err
 	}
-	number := strconv.FormatInt(d.sent.Add(1), 10)
+	return proto.Unmarshal(body, response)
+}
+
+func (d *processDriver) call(c *client, timeout time.Duration, method string, request, response proto.Message) error {
 	done := make(chan string, 1)
-	d.pending.Store(number, done)
-	_, err = fmt.Fprintln(d.input, number, strings.Join(c.addresses(), ","), c.policy, c.security,
-		int(timeout.Seconds()), c.waits, method, hex.EncodeToString(body))
-	if err != nil {
+	if err := d.start(c, timeout, method, func(outcome string) { done <- outcome }, request); err != nil {
 		return err
 	}
 	select {
 	case <-d.exited:
 		return errors.New("the driver has exited")
 	case outcome := <-done:
-		encoded, ok := strings.CutPrefix(outcome, "OK ")
-		if !ok {
-			return errors.New(outcome)
-		}
-		if body, err = hex.DecodeString(encoded); err != nil {
-			return err
-		}
-		return proto.Unmarshal(body, response)
+		return decode(outcome, "OK ", response)
 	}
 }
 
@@ -200,4 +259,16 @@ func (d *processDriver) read(c *client, timeout time.Duration) (int64, error) {
 	var response pb.RangeResponse
 	err := d.call(c, timeout, rpc.Range, &pb.RangeRequest{Key: []byte(key), Serializable: true}, &response)
 	return response.GetHeader().GetRevision(), err
+}
+
+func (d *processDriver) watch(ctx context.Context, c *client, key string) <-chan update {
+	updates := make(chan update)
+	receive := func(outcome string) {
+		var response pb.WatchResponse
+		err := decode(outcome, "MORE ", &response)
+		forward(ctx, updates, &response, err)
+	}
+	create := oracle.Watch(&pb.WatchCreateRequest{Key: []byte(key), ProgressNotify: true})
+	testkit.Must(d.t, d.start(c, 2*testkit.Timeout, rpc.Watch, receive, create, oracle.ProgressRequest()))
+	return updates
 }

@@ -43,6 +43,8 @@ const (
 	// idleTime exceeds the 5 s within which an idle Python client notices a closed connection.
 	// A request before that may fail with either server.
 	idleTime = 6 * time.Second
+
+	stableLeader = "--election-timeout=5000"
 )
 
 var (
@@ -69,12 +71,18 @@ type scenario struct {
 	isLeaderless bool // the restarted members find no leader, so kvd enters recovery mode
 }
 
-// TestNoClientDoesWorseThanAgainstTheControls runs each scenario on kvd, etcd and the previous kvd at the same time.
-func TestNoClientDoesWorseThanAgainstTheControls(t *testing.T) {
-	python := os.Getenv("KVD_TEST_GRPC_PYTHON")
+// needMatrix skips a test outside "make client-matrix", and returns the Python that has the current grpcio.
+func needMatrix(t *testing.T) (python string) {
+	python = os.Getenv("KVD_TEST_GRPC_PYTHON")
 	if python == "" {
 		testkit.SkipExpected(t, `"make client-matrix" runs it`)
 	}
+	return python
+}
+
+// matrixLibraries returns all libraries, or those that KVD_TEST_LIBRARIES matches.
+func matrixLibraries(t *testing.T) []library {
+	python := needMatrix(t)
 	selected := testkit.Value(regexp.Compile(os.Getenv("KVD_TEST_LIBRARIES")))(t)
 	libraries := append(commonLibraries(t), library{"python-current", []string{python, "testdata/driver.py"}})
 	libraries = slices.DeleteFunc(libraries, func(l library) bool { return !selected.MatchString(l.name) })
@@ -84,6 +92,12 @@ func TestNoClientDoesWorseThanAgainstTheControls(t *testing.T) {
 	if len(libraries) == 0 {
 		t.Fatal("KVD_TEST_LIBRARIES matches no library")
 	}
+	return libraries
+}
+
+// TestNoClientDoesWorseThanAgainstTheControls runs each scenario on kvd, etcd and the previous kvd at the same time.
+func TestNoClientDoesWorseThanAgainstTheControls(t *testing.T) {
+	libraries := matrixLibraries(t)
 	servers := []oracle.Binary{oracle.UnderTest(t), oracle.Etcd(t), oracle.Previous(t)}
 	for _, s := range []scenario{
 		{"isolated", (*cluster).restartIsolated, 1, activeRoles, nil, true},
@@ -253,7 +267,6 @@ func TestComparisonFindsEachKindOfHarm(t *testing.T) {
 func TestRestartedMembersFailNoPatientClient(t *testing.T) {
 	libraries := commonLibraries(t)
 	bin := oracle.UnderTest(t)
-	const stableLeader = "--election-timeout=5000"
 	t.Run("isolated", func(t *testing.T) {
 		t.Parallel()
 		c := startCluster(t, bin, libraries, []role{{name: "new"}}, stableLeader)

@@ -37,19 +37,36 @@ public final class Driver {
       if (input.nextBoolean()) {
         options = options.withWaitForReady();
       }
-      var method = MethodDescriptor.newBuilder(new Hex(), new Hex())
-          .setType(MethodDescriptor.MethodType.UNARY).setFullMethodName(input.next().substring(1)).build();
-      ClientCalls.asyncUnaryCall(channel.newCall(method, options), input.next(), new Report(number));
+      var name = input.next().substring(1);
+      var isStream = name.endsWith("/Watch");
+      var type = isStream ? MethodDescriptor.MethodType.BIDI_STREAMING : MethodDescriptor.MethodType.UNARY;
+      var method = MethodDescriptor.newBuilder(new Hex(), new Hex()).setType(type).setFullMethodName(name).build();
+      var call = channel.newCall(method, options);
+      var report = new Report(number, isStream);
+      if (isStream) {
+        Arrays.stream(input.next().split(",")).forEach(ClientCalls.asyncBidiStreamingCall(call, report)::onNext);
+      } else {
+        ClientCalls.asyncUnaryCall(call, input.next(), report);
+      }
     }
   }
 
   private static final class Report implements StreamObserver<String> {
     private final String number;
+    private final boolean isStream;
     private String response;
 
-    Report(String number) { this.number = number; }
+    Report(String number, boolean isStream) {
+      this.number = number;
+      this.isStream = isStream;
+    }
 
-    @Override public void onNext(String message) { response = message; }
+    @Override public void onNext(String message) {
+      response = message;
+      if (isStream) {
+        System.out.println(number + " MORE " + message);
+      }
+    }
 
     @Override public void onCompleted() { System.out.println(number + " OK " + response); }
 

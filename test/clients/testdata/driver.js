@@ -36,5 +36,14 @@ readline.createInterface({ input: process.stdin }).on('line', (line) => {
   const report = (error, response) => {
     console.log(number, error ? `${grpc.status[error.code]} ${JSON.stringify(error.details)}` : `OK ${response.toString('hex')}`);
   };
+  if (method.endsWith('/Watch')) {
+    const call = client(addresses, policy, security).makeBidiStreamRequest(method, same, same, metadata, options);
+    call.on('data', (/** @type {Buffer} */ response) => console.log(number, `MORE ${response.toString('hex')}`));
+    call.on('error', report);
+    for (const request of body.split(',')) {
+      call.write(Buffer.from(request, 'hex'));
+    }
+    return;
+  }
   client(addresses, policy, security).makeUnaryRequest(method, same, same, Buffer.from(body, 'hex'), metadata, options, report);
 });
