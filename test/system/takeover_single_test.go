@@ -138,6 +138,8 @@ func TestTakeoverIsRolledBackOnlyIfEtcdFits(t *testing.T) {
 	h.step("a resumed takeover keeps an edit", func() {
 		kill("", "start --no-block kvd.service")
 		h.run("sed -i -e /^data-dir/d -e 's/^quota-backend-bytes.*/quota-backend-bytes = 7654321/' " + configFile)
+		// etcd does not know this gate, which stays set through all rollbacks below.
+		h.run(`sed -i '/^quota-backend-bytes/a feature-gates = ["WatchEagerProgress=false"]' ` + configFile)
 		h.expect("kvd takeover --yes && cat "+configFile, "This member now runs kvd", "7654321")
 	})
 	h.step("a stale copy is rejected", func() {
@@ -179,6 +181,7 @@ func TestTakeoverIsRolledBackOnlyIfEtcdFits(t *testing.T) {
 		h.expect("kvd takeover --rollback --yes", "etcd 3.7", "This member now runs etcd")
 		h.expect(kvctl+"get greeting && "+kvctl+"put more data", "hello")
 		h.expectEtcd()
-		h.expect("kvd takeover --rollback --yes && cat /var/lib/kvd-takeover/kvd.toml.rolled-back", "already runs etcd", "7654321")
+		h.expect("kvd takeover --rollback --yes && cat /var/lib/kvd-takeover/kvd.toml.rolled-back", "already runs etcd", "7654321",
+			"WatchEagerProgress=false")
 	})
 }
