@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/sim/plan"
+	"kvd/internal/state/watch/eager"
 )
 
 const (
@@ -34,6 +35,10 @@ type modelStream struct {
 	received []*pb.WatchResponse
 	watchers []*modelWatcher // by watch ID, which counts from 1
 
+	// wantsProgress makes all watchers ask for progress notifications, so that the stream gets eager ones.
+	wantsProgress bool
+	eager         eagerCounter
+	// Eager notifications are marked, and do not count as responses.
 	progressRequests, progressResponses int
 	// The member had applied revision due at the time dueSince.
 	due      int64
@@ -59,12 +64,12 @@ func (m *modelClient) openStream(ctx context.Context, e *endpoint, lifetime time
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), lifetime)
 	x := m.history.exchangeWith(e.host)
 	opened := m.now()
-	stream, err := pb.NewWatchClient(e).Watch(ctx, grpc.WaitForReady(false))
+	stream, err := pb.NewWatchClient(e).Watch(markEagerProgress(ctx), grpc.WaitForReady(false))
 	if err != nil {
 		cancel()
 		return nil
 	}
-	s := &modelStream{exchange: x, stream: stream, cancel: cancel, opened: opened}
+	s := &modelStream{exchange: x, stream: stream, cancel: cancel, opened: opened, wantsProgress: oneIn(2)}
 	m.streams = append(m.streams, s)
 	return s
 }
@@ -88,6 +93,7 @@ func (s *modelStream) send(request *pb.WatchRequest) { _ = s.stream.Send(request
 func (s *modelStream) create(r *pb.WatchCreateRequest, reached int64) {
 	r = proto.CloneOf(r)
 	r.WatchId = int64(len(s.watchers) + 1)
+	r.ProgressNotify = r.ProgressNotify || s.wantsProgress
 	start := cmp.Or(r.StartRevision, reached+1)
 	s.watchers = append(s.watchers, &modelWatcher{
 		request: r, earliest: start, next: start, priorProgress: s.progressRequests,
@@ -167,6 +173,9 @@ func (m *modelClient) stallStream(ctx context.Context, e *endpoint, reached int6
 	for range watchers {
 		s.create(&pb.WatchCreateRequest{Key: key, PrevKv: true, StartRevision: reached + 1}, reached)
 	}
+	if s.wantsProgress { // Eager notifications are then due while the watchers are unsynced.
+		s.requestProgress()
+	}
 	for i := 0; i < writes && ctx.Err() == nil && m.isExact(); i++ {
 		m.sendFenced(ctx, e, putOp(&pb.PutRequest{Key: key, Value: m.newValue(valueBytes)}))
 	}
@@ -203,6 +212,10 @@ func (m *modelClient) checkStreams() {
 }
 
 func (m *modelClient) checkWatchResponse(s *modelStream, r *pb.WatchResponse) {
+	if r.WatchId == eager.MarkedID {
+		m.checkEagerProgress(s, r.Header)
+		return
+	}
 	if r.WatchId == clientv3.InvalidWatchID {
 		if r.Canceled { // A watcher was rejected, for example because of its token.
 			return
@@ -238,6 +251,20 @@ func (m *modelClient) checkWatchResponse(s *modelStream, r *pb.WatchResponse) {
 		m.checkWatchProgress(s, w, r.Header.Revision)
 	default:
 		m.checkEvents(s, w, r)
+	}
+}
+
+// checkEagerProgress checks an eager notification, which covers every watcher that was created before it.
+func (m *modelClient) checkEagerProgress(s *modelStream, header *pb.ResponseHeader) {
+	if s.progressRequests == 0 {
+		m.failf(plan.WatchBroken, "%v sends eager progress to a stream that has not requested progress", s.host)
+	}
+	for _, w := range filter(s.watchers, (*modelWatcher).isActive) {
+		if !w.request.ProgressNotify {
+			m.failf(plan.WatchBroken, "%v sends eager progress to {%v}, which has not asked for it", s.host, w.request)
+		}
+		m.checkWatchProgress(s, w, header.Revision)
+		s.eager.count(m.world, header)
 	}
 }
 

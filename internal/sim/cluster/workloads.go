@@ -13,8 +13,10 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc/metadata"
 
 	"kvd/internal/sim/plan"
+	"kvd/internal/state/watch/eager"
 )
 
 // runTransactions reads a few keys, and updates them with compare-and-swap.
@@ -165,11 +167,14 @@ func (c *clients) watchWhileBusy(ctx context.Context, e *endpoint) {
 
 func (c *clients) watch(ctx context.Context, e *endpoint) {
 	x := newExchange(e.host)
-	create := &pb.WatchCreateRequest{Key: []byte{0}, RangeEnd: []byte{0}}
+	create := &pb.WatchCreateRequest{Key: []byte{0}, RangeEnd: []byte{0}, ProgressNotify: !oneIn(3)}
 	if x.least > 30 && rand.N(2) == 0 {
 		create.StartRevision = x.least - rand.N[int64](10)
 	}
 	request := &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}
+	if oneIn(2) { // Unmarked notifications pass the same checks, but cannot be counted.
+		ctx = markEagerProgress(ctx)
+	}
 	stream, err := pb.NewWatchClient(e).Watch(ctx)
 	if err != nil || stream.Send(request) != nil {
 		return
@@ -212,6 +217,7 @@ type watcher struct {
 	next      int64
 	delivered int64 // the revision of the last event
 	due       int64 // the revision that the member had a second after the watch was requested
+	eager     eagerCounter
 }
 
 func (w *watcher) check(x exchange, response *pb.WatchResponse) {
@@ -232,6 +238,8 @@ func (w *watcher) check(x exchange, response *pb.WatchResponse) {
 			h, revision, w.delivered)
 	case len(response.Events) == 0 && w.next > 0 && revision >= w.next && x.history.isContiguous():
 		w.failf(plan.WatchBroken, "%v reports progress at revision %d before the event of revision %d", h, revision, w.next)
+	case response.WatchId == eager.MarkedID && x.history.isContiguous():
+		w.eager.count(w.world, response.Header)
 	}
 	for rest := response.Events; len(rest) > 0; {
 		at := rest[0].Kv.ModRevision
@@ -251,6 +259,24 @@ func (w *watcher) check(x exchange, response *pb.WatchResponse) {
 		w.next = at + 1
 		w.count(plan.CheckedEvents)
 	}
+}
+
+// markEagerProgress gives the eager notifications of a watch stream the watch ID eager.MarkedID.
+func markEagerProgress(ctx context.Context) context.Context {
+	return metadata.AppendToOutgoingContext(ctx, eager.Key, string(eager.Marked))
+}
+
+// An eagerCounter counts the eager notifications of one stream that have been checked.
+type eagerCounter struct {
+	term uint64 // of the previous notification
+}
+
+func (e *eagerCounter) count(w *world, header *pb.ResponseHeader) {
+	w.count(plan.CheckedEager)
+	if 0 < e.term && e.term < header.RaftTerm {
+		w.count(plan.CheckedEagerTerms)
+	}
+	e.term = header.RaftTerm
 }
 
 func (c *clients) runCompactions() {

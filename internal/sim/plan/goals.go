@@ -10,6 +10,7 @@ func Goals() []string {
 		CheckedVotes, CheckedProgress, CheckedSplits, CheckedRecoveries, CheckedRollbacks,
 		CheckedMessages, CheckedRenames, CheckedIOErrors, CheckedReadIndexes,
 		CheckedModel, CheckedPromises, CheckedServices, CheckedJSON, CheckedRoles, CheckedVerdicts,
+		CheckedEager, CheckedEagerTerms,
 	}
 	for _, r := range recipes() {
 		goals = append(goals, string(r.action))

@@ -167,6 +167,8 @@ const (
 	CheckedReads       = "checked reads"
 	CheckedStates      = "checked states"
 	CheckedEvents      = "checked events"
+	CheckedEager       = "checked eager progress"
+	CheckedEagerTerms  = "checked eager progress across a leader change"
 	CheckedLeases      = "checked leases"
 	CheckedSnapshots   = "checked snapshots"
 	CheckedAnonymous   = "checked anonymous requests"
