@@ -13,9 +13,8 @@ import (
 const (
 	// Window is how long after a progress request a stream receives eager notifications.
 	Window = 5 * time.Second
-	// Spacing is the time between two rounds of notifications, for each stream. However many streams
-	// and writes there are, a process therefore sends one notification per Spacing on average.
-	Spacing = 4 * time.Millisecond
+	// Spacing is the time between two rounds of notifications for a single stream. See pauseFor.
+	Spacing = 3 * time.Millisecond
 	// A round checks every watcher. This many of them count as one more stream.
 	watchersPerStream = 1000
 )
@@ -85,7 +84,7 @@ func (n *Notifier) schedule(wait time.Duration) {
 
 func (n *Notifier) runRound() {
 	now := time.Now()
-	var pause time.Duration
+	streams := 0
 	isDone := true
 	for s, until := range n.until {
 		watchers := s.ProgressWatchers()
@@ -93,14 +92,22 @@ func (n *Notifier) runRound() {
 			delete(n.until, s)
 			continue
 		}
-		pause += time.Duration(1+watchers/watchersPerStream) * Spacing
+		streams += 1 + watchers/watchersPerStream
 		if !s.NotifyProgress() {
 			isDone = false
 		}
 	}
-	pause = min(pause, Window) // By then, these streams have left or sent another request.
+	pause := pauseFor(streams)
 	n.nextRound = now.Add(pause)
 	if !isDone {
 		n.schedule(pause)
 	}
+}
+
+// pauseFor returns the pause after a round. It grows with the square of the streams, so the total rate
+// falls as more of them share it: notifications that are rarer than a client's own requests only cost
+// CPU time. After Window, each stream has either left or sent another request.
+func pauseFor(streams int) time.Duration {
+	n := time.Duration(min(streams, int(Window/Spacing))) // prevents an overflow
+	return min(n*n*Spacing, Window)
 }

@@ -71,7 +71,10 @@ func TestRevisionsAreReportedOnlyDuringTheWindow(t *testing.T) {
 
 func TestCostIsBoundedAtAnyWriteRate(t *testing.T) {
 	const duration = 4 * time.Second
-	for _, c := range []struct{ streams, watchers, cost int }{{1, 1, 1}, {20, 1, 1}, {200, 1, 1}, {2, 9 * watchersPerStream, 10}} {
+	for _, c := range []struct {
+		streams, watchers int
+		pause             time.Duration
+	}{{1, 1, Spacing}, {7, 1, 49 * Spacing}, {200, 1, Window}, {2, 4 * watchersPerStream, 100 * Spacing}} {
 		withNotifier(t, func(n *Notifier, sleep func(time.Duration)) {
 			streams := make([]countingStream, c.streams)
 			for i := range streams {
@@ -82,7 +85,7 @@ func TestCostIsBoundedAtAnyWriteRate(t *testing.T) {
 				n.Advanced()
 			}
 			for i := range streams {
-				streams[i].want(t, "under steady writes", 1+int(duration/Spacing)/c.streams/c.cost)
+				streams[i].want(t, "under steady writes", 1+int(duration/c.pause))
 			}
 		})
 	}
