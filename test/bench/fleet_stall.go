@@ -14,7 +14,7 @@ import (
 // One client in burstOneIn also watches burstKeys, whose values together are twice what kvd queues for a stream.
 const burstOneIn = 10
 
-var burstKeys = space{prefix: "/burst/", n: 128, bytes: 64 << 10}
+var burstKeys = space{prefix: "/burst/", n: 256, bytes: 32 << 10}
 
 // readGate keeps connections from reading while it is locked, as if their clients were suspended.
 type readGate struct{ sync.RWMutex }
