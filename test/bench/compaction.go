@@ -144,7 +144,7 @@ func (d dataSet) steps(rounds, history int) []roundStep {
 		steps = append(steps, roundStep{step{restartStep, withFileCached((*growingStore).crash)}, 1})
 	}
 	if d.learner {
-		steps = append(steps, roundStep{step{learnerStep, withFileCached((*growingStore).copyToLearner)}, 1})
+		steps = append(steps, roundStep{step{learnerStep, withFileCached((*growingStore).copyUnderLoad)}, 1})
 	}
 	return steps
 }
@@ -163,6 +163,20 @@ func (d dataSet) fill(g *growingStore, ctx context.Context) (metrics, error) {
 	wall := time.Since(start)
 	s, err := status(ctx, g.process)
 	return metrics{wallTime: wall.Seconds(), fileSize: float64(s.GetDbSize()) / 1e6}, err
+}
+
+// copyUnderLoad is copyToLearner beside other puts. After its snapshot, a learner of etcd may not serve until a write arrives.
+func (g *growingStore) copyUnderLoad(ctx context.Context) (m metrics, err error) {
+	conns, closeAll, err := dialAll([]*process{g.process}, backgroundCallers)
+	if err != nil {
+		return nil, err
+	}
+	defer closeAll()
+	_, err = withBackgroundLoad(ctx, conns, 1, putDespiteTimeouts, func(ctx context.Context) (err error) {
+		m, err = g.copyToLearner(ctx)
+		return err
+	})
+	return m, err
 }
 
 func withFileCached(run func(*growingStore, context.Context) (metrics, error)) func(*growingStore, context.Context) (metrics, error) {
