@@ -67,7 +67,7 @@ var clientPackages = strings.Fields(`
 	base/terminal/progress base/textfile base/userpath base/wire client/apiclient client/browse client/certdir client/keys
 	client/loadtest client/mirror client/snapshotfile client/subprocess client/txnsyntax cluster/kvhash cluster/procedure cluster/quorum
 	cluster/restart/rolling doctor doctor/notice doctor/support doctor/symptom pki/adminclient pki/clientcert pki/parentca storage/vfs
-	transport/httpproxy transport/localhost`)
+	state/watch/eager transport/httpproxy transport/localhost`)
 
 // TestKvctlDoesNotLinkTheServer follows all imports, so that an allowed package cannot pull in the server.
 func TestKvctlDoesNotLinkTheServer(t *testing.T) {
