@@ -18,7 +18,7 @@ func TestCompactionHasherStepIsLimitedByBytes(t *testing.T) {
 	k, err := mvcc.Load(mvcc.Options{CacheBytes: 500}, disk.Read, reader, nil)
 	reader.Close()
 	testkit.Must(t, err)
-	const rows, each, piece = 20, 100 << 10, 256 << 10
+	const rows, each, piece = 80, 100 << 10, 1 << 20
 	for range rows {
 		tx := k.Begin()
 		tx.Put([]byte("k"), make([]byte, each), 0)
