@@ -217,12 +217,14 @@ type CompactionHasher struct {
 	anyLive    bool   // see historyHash
 	next       []byte // the key of the first row not yet read
 	done       bool
+	// The last prefetch covered the rows from prefetchedFrom to prefetchedTo, which is nil at the end.
+	prefetchedFrom, prefetchedTo []byte
 }
 
 func (k *Keyspace) newHasher(rev int64) *CompactionHasher {
 	return &CompactionHasher{
 		result:     CompactionHash{Revision: rev, Previous: k.compacted, Hash: crc32.Checksum([]byte(store.Key), castagnoli)},
-		openReader: k.openReader,
+		openReader: k.openReader, prefetchedTo: Revision{}.AppendRowKey(nil),
 	}
 }
 
@@ -274,7 +276,7 @@ func (h *CompactionHasher) Step(limit int) (more bool, err error) {
 	sum.anyLive = h.anyLive
 	sum.missingKept = h.settled && sum.onlyPackedKeysMiss(reader)
 	if p, ok := reader.(store.Prefetcher); ok {
-		p.Prefetch(store.Key, h.next, 2*limit, 2*hashStepBytes) // The disk reads the next step during this one.
+		h.prefetch(p, limit)
 	}
 	read, size := 0, 0
 	err = sum.addRows(reader, h.next, func(key, value []byte) bool {
@@ -292,4 +294,13 @@ func (h *CompactionHasher) Step(limit int) (more bool, err error) {
 	h.result.Hash = sum.crc
 	h.done = !more
 	return more, nil
+}
+
+// prefetch keeps the disk about one step ahead of the hash. It requests each row once, because a request
+// costs a third as much CPU time as the hash, even if the file is cached.
+func (h *CompactionHasher) prefetch(p store.Prefetcher, limit int) {
+	for h.prefetchedTo != nil && bytes.Compare(h.prefetchedFrom, h.next) <= 0 {
+		h.prefetchedFrom = h.prefetchedTo
+		h.prefetchedTo = p.Prefetch(store.Key, h.prefetchedFrom, limit, hashStepBytes)
+	}
 }

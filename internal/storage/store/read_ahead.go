@@ -32,6 +32,9 @@ type rowGroup struct {
 // noteRow records that a row was read, and calls readAhead for each complete group of rows. The key
 // must be a slice that bbolt returned.
 func (r *fileReader) noteRow(key, value []byte) {
+	if r.isPrefetching {
+		return
+	}
 	g := &r.recent
 	if g.rows == 0 {
 		g.firstKey = key
@@ -80,14 +83,15 @@ const (
 // Prefetch implements Prefetcher. A branch page has the numbers of its leaves, but only a leaf's first
 // page has its size. So Prefetch requests the first pages of several leaves, waits for them, and then
 // requests the rest.
-func (r *fileReader) Prefetch(bucket Bucket, from []byte, rows, size int) {
+func (r *fileReader) Prefetch(bucket Bucket, from []byte, rows, size int) (next []byte) {
 	defer r.catchCorruption()
+	r.isPrefetching = true
 	b := r.tx.Bucket([]byte(bucket))
 	if b == nil || b.Root() == 0 { // A bucket without a root page is stored inside its parent.
-		return
+		return nil
 	}
 	pageSize := int64(r.handle.db.Info().PageSize)
-	for more := true; more; more = from != nil {
+	for more := true; more; more = from != nil && rows > 0 && size > 0 {
 		var leaves []int64
 		leaves, from = r.leavesFrom(uint64(b.Root()), from)
 		ends := r.requestFirstPages(leaves, pageSize)
@@ -96,11 +100,9 @@ func (r *fileReader) Prefetch(bucket Bucket, from []byte, rows, size int) {
 			r.willNeed(ends[i], at+int64(len(page)))
 			rows -= rowCount(page)
 			size -= len(page)
-			if rows <= 0 || size <= 0 {
-				return
-			}
 		}
 	}
+	return bytes.Clone(from)
 }
 
 // leavesFrom returns the offsets of up to prefetchLeaves leaves in key order, starting with the one

@@ -26,6 +26,7 @@ type fileReader struct {
 
 	recent          rowGroup // the rows read since the last call of readAhead
 	readAheadOffset int      // offset of the last read-ahead request
+	isPrefetching   bool     // the caller uses Prefetch, which replaces the read-ahead
 }
 
 // newReader opens a reader of the current state.

@@ -60,9 +60,10 @@ func TestPrefetchReadsScatteredLeaves(t *testing.T) {
 	waits := waitsOfUncached(t, f, func(f *File) {
 		r := testkit.Value(f.newReader())(t)
 		defer r.Close()
-		for first := 0; first < rows; first += stepRows {
-			r.Prefetch(Key, revision(first), 2*stepRows, math.MaxInt)
-			r.Scan(Key, revision(first), revision(first+stepRows), func(_, value []byte) bool { return crc32.ChecksumIEEE(value) != 0 })
+		for from := revision(0); from != nil; {
+			next := r.Prefetch(Key, from, stepRows, math.MaxInt)
+			r.Scan(Key, from, next, func(_, value []byte) bool { return crc32.ChecksumIEEE(value) != 0 })
+			from = next
 		}
 	})
 	if pages := f.InUse() / int64(os.Getpagesize()); waits > pages/20 {

@@ -96,9 +96,9 @@ type Reader interface {
 
 // Prefetcher is a Reader whose rows may be on a disk.
 type Prefetcher interface {
-	// Prefetch starts to read the rows from a key on into the page cache, up to about the given number
-	// of rows or bytes, whichever is reached first.
-	Prefetch(bucket Bucket, from []byte, rows, bytes int)
+	// Prefetch starts to read the rows from a key on into the page cache, until it has reached the given
+	// number of rows or bytes. It returns the key at which to continue, or nil at the end of the bucket.
+	Prefetch(bucket Bucket, from []byte, rows, bytes int) (next []byte)
 }
 
 // Catch recovers the panic of a Reader that encountered corruption, and stores it in *err. It must
