@@ -133,7 +133,7 @@ func (m *fakeMember) sweep() {
 			m.t.Error(err)
 		}
 		takeHash(m.t, m.machine)
-		more = m.machine.Sweep(100)
+		more = m.machine.Sweep(100, 100)
 	}
 	m.shown.Store(m.machine.View())
 }

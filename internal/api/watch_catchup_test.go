@@ -153,7 +153,7 @@ func (c *catchUpTest) step() {
 	case p < 90:
 		c.scanRows()
 		c.member.mu.Lock()
-		c.member.machine.Sweep(c.IntN(20)) // settles a part of the bulk deletions
+		c.member.machine.Sweep(c.IntN(20), 10) // settles a part of the bulk deletions
 		c.member.mu.Unlock()
 	case p < 97:
 		c.startWatchers()

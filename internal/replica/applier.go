@@ -132,10 +132,9 @@ func (a *applier) run() error {
 				a.sweepScheduled = false
 				a.sweep()
 			}
-		case took := <-a.removalTook:
+		case step := <-a.removalDone:
 			if a.lockMachine() {
-				a.committingRemoval = false
-				a.sweepPause = a.pauseAfter(took)
+				a.finishRemoval(step)
 			}
 		case done := <-a.hasher.done:
 			if a.lockMachine() {

@@ -17,6 +17,14 @@ const pauseFactor = 4
 // maxStepBatches limits the size of a removal step, in multiples of CompactionBatch.
 const maxStepBatches = 16
 
+// A removal step should rewrite about stepCommitBytes of the database, because a sync of the WAL waits for
+// those writes. What a row costs depends on its neighbors, so each step is sized by the previous one.
+const (
+	stepCommitBytes = 2 << 20
+	firstStepRows   = 128
+	minStepRows     = 32
+)
+
 // sweepState tracks the applier's background removal of the records that compactions and bulk
 // deletions leave behind.
 type sweepState struct {
@@ -26,17 +34,26 @@ type sweepState struct {
 	sweepScheduled bool          // sweepTimer is running
 	sweepPause     time.Duration // the next duration of sweepTimer
 	written        uint64        // total number of writes at the last step
+	stepRows       int           // rows that the next step can remove within stepCommitBytes
 	// committingRemoval is true while the rows of the previous step are being committed. When that
-	// commit is done, removalTook receives the duration of that step.
+	// commit is done, removalDone receives that step.
 	committingRemoval bool
-	removalTook       chan time.Duration
+	removalDone       chan removalStep
+}
+
+// removalStep is a step whose rows are committed.
+type removalStep struct {
+	rows      int
+	isLast    bool
+	took      time.Duration
+	rewritten int64 // bytes
 }
 
 func newSweepState(pause time.Duration) sweepState {
 	// Start with a sweep, because the last shutdown may have interrupted a compaction.
 	return sweepState{
 		sweeping: true, sweepTimer: time.NewTimer(pause), sweepScheduled: true, sweepPause: pause,
-		removalTook: make(chan time.Duration, 1),
+		stepRows: firstStepRows, removalDone: make(chan removalStep, 1),
 	}
 }
 
@@ -61,7 +78,7 @@ func (a *applier) sweep() {
 	a.reportStored() // the hash is computed from the rows on disk
 	view := a.view.Load()
 	began := time.Now()
-	chunk := a.nextStepSize(view.Counts())
+	limit, maxRows := a.nextStepSize(view.Counts())
 	hash := a.machine.PendingHash()
 	a.hasher.stopUnless(hash) // A later compaction or a snapshot makes a hash obsolete.
 	if hash != nil {
@@ -70,7 +87,7 @@ func (a *applier) sweep() {
 		}
 		return
 	}
-	a.sweeping = a.machine.Sweep(chunk)
+	a.sweeping = a.machine.Sweep(limit, maxRows)
 	// Record the step only if a compaction is unfinished. Skip it while the removal is still
 	// waiting for the compacted revision to reach the store.
 	if to := view.Keys.Compacted(); view.Swept < to && (a.stored >= to || !a.sweeping) {
@@ -79,9 +96,15 @@ func (a *applier) sweep() {
 			a.logger.Info("finished scheduled compaction", "compact-revision", to, "took", took)
 		}
 	}
-	if a.publish().Counts().Removed > view.Counts().Removed {
+	rewritten := a.deps.Store.RewrittenBytes()
+	if removed := a.publish().Counts().Removed - view.Counts().Removed; removed > 0 {
+		step := removalStep{rows: int(removed), isLast: !a.sweeping}
 		a.committingRemoval = true
-		a.flusher.afterFlush(func(error) { a.removalTook <- time.Since(began) })
+		a.flusher.afterFlush(func(error) {
+			step.took = time.Since(began)
+			step.rewritten = a.deps.Store.RewrittenBytes() - rewritten
+			a.removalDone <- step
+		})
 	}
 	if a.sweeping || len(a.awaitingSweep) == 0 {
 		return
@@ -98,22 +121,37 @@ func (a *applier) sweep() {
 	})
 }
 
-// nextStepSize returns how many records the next step removes: twice the number written since the
-// previous step, but at least CompactionBatch and at most maxStepBatches times that. With a fixed
+// nextStepSize returns how many records the next step handles, and how many rows it may remove. Those are
+// CompactionBatch and stepRows, unless twice as many were written since the previous step. With a fixed
 // size, compacted records could accumulate faster than they are removed.
-func (a *applier) nextStepSize(c state.Counts) int {
+func (a *applier) nextStepSize(c state.Counts) (limit, maxRows int) {
 	written := c.Puts + c.Deletes
-	recent := written - a.written
+	keepUp := 2 * int(written-a.written)
 	a.written = written
 	batch := a.options.CompactionBatch
-	return min(max(batch, int(2*recent)), maxStepBatches*batch)
+	limit = min(max(batch, keepUp), maxStepBatches*batch)
+	return limit, min(max(a.stepRows, keepUp), limit)
 }
 
-// pauseAfter returns the pause after a step of the given duration: pauseFactor times that
-// duration, within limits.
-func (a *applier) pauseAfter(took time.Duration) time.Duration {
+// finishRemoval sets the pause after a step, and the size of the next one.
+func (a *applier) finishRemoval(step removalStep) {
+	a.committingRemoval = false
+	a.sweepPause = a.pauseAfter(step)
+	fitting := int64(step.rows) * stepCommitBytes / max(step.rewritten, 1)
+	a.stepRows = max(int(min(fitting, 2*int64(step.rows))), minStepRows)
+	if step.isLast {
+		a.stepRows = firstStepRows // The next compaction begins with the oldest rows, which are the most scattered.
+	}
+}
+
+// pauseAfter returns the pause after a step: pauseFactor times its duration, within limits. A part of a batch
+// gets its share of those limits, so splitting a batch adds no wait.
+func (a *applier) pauseAfter(step removalStep) time.Duration {
 	pause := a.options.CompactionPause
-	return min(max(pauseFactor*took, pause), maxPauseMultiple*pause)
+	if batch := a.options.CompactionBatch; step.rows < batch {
+		pause = pause / time.Duration(batch) * time.Duration(step.rows)
+	}
+	return min(max(pauseFactor*step.took, pause), maxPauseMultiple*pause)
 }
 
 // The state machine trims its caches at the first batch after each commit. It also does so every tidyInterval,

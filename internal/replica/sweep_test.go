@@ -4,7 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
+	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -253,15 +256,75 @@ func TestRemovalsKeepUpWithWrites(t *testing.T) {
 }
 
 func TestPauseBetweenCompactionStepsIsProportionalAndBounded(t *testing.T) {
-	a := &applier{environment: &environment{options: Options{CompactionPause: 10 * time.Millisecond}}}
-	for took, want := range map[time.Duration]time.Duration{
-		0:                    10 * time.Millisecond,
-		5 * time.Millisecond: 20 * time.Millisecond,
-		time.Second:          30 * time.Millisecond,
+	const ms = time.Millisecond
+	a := &applier{environment: &environment{options: Options{CompactionBatch: 1000, CompactionPause: 10 * ms}}}
+	for step, want := range map[removalStep]time.Duration{
+		{rows: 1000}:                    10 * ms,
+		{rows: 1000, took: 5 * ms}:      20 * ms,
+		{rows: 1000, took: time.Second}: 30 * ms,
+		{rows: 4000, took: time.Second}: 30 * ms,
+		{rows: 100}:                     ms,
+		{rows: 100, took: time.Second}:  3 * ms,
 	} {
-		if got := a.pauseAfter(took); got != want {
-			t.Errorf("after %v it pauses for %v, want %v", took, got, want)
+		if got := a.pauseAfter(step); got != want {
+			t.Errorf("after %+v it pauses for %v, want %v", step, got, want)
 		}
+	}
+}
+
+// removalSteps writes the keys once, overwrites every nth of them, and compacts. It returns the steps of the removal.
+func removalSteps(t *testing.T, keys, nth, valueBytes int) (steps []removalStep) {
+	h := newTestMember(t)
+	var onCommit atomic.Pointer[func()]
+	h.store.OnCommit = func(store.CommitTimes) {
+		if f := onCommit.Load(); f != nil {
+			(*f)()
+		}
+	}
+	inFakeTime(t, h, func(t *testing.T, r *runningMember) {
+		value := strings.Repeat("v", valueBytes)
+		var puts sync.WaitGroup
+		for i := range keys {
+			puts.Go(func() { r.mustPut(fmt.Sprint("k", i), value) })
+			if i%nth == nth-1 {
+				puts.Wait()
+			}
+		}
+		for i := 0; i < keys; i += nth {
+			r.mustPut(fmt.Sprint("k", i), "")
+		}
+		time.Sleep(2 * r.options.MaxFlushDelay)
+		removed, rewritten := uint64(0), r.deps.Store.RewrittenBytes()
+		onCommit.Store(new(func() {
+			nowRemoved, nowRewritten := r.View().Counts().Removed, r.deps.Store.RewrittenBytes()
+			if nowRemoved > removed {
+				steps = append(steps, removalStep{rows: int(nowRemoved - removed), rewritten: nowRewritten - rewritten})
+			}
+			removed, rewritten = nowRemoved, nowRewritten
+		}))
+		compaction := &pb.CompactionRequest{Revision: r.View().Keys.Revision(), Physical: true}
+		testkit.Value(r.Propose(t.Context(), &state.Request{Compaction: compaction}, nil))(t)
+	})
+	return steps
+}
+
+// A sync of the WAL waits for everything that a commit has written.
+func TestRemovalOfScatteredLargeRowsIsSplit(t *testing.T) {
+	steps := removalSteps(t, 2400, 4, 15_000)
+	if len(steps) < 4 {
+		t.Fatalf("the steps are %+v", steps)
+	}
+	for _, step := range steps[1:] { // Nothing is known before the first step.
+		if step.rewritten > 2*stepCommitBytes {
+			t.Errorf("a step has rewritten %d bytes for %d rows", step.rewritten, step.rows)
+		}
+	}
+}
+
+func TestRemovalOfAdjacentRowsReachesWholeBatches(t *testing.T) {
+	steps := removalSteps(t, 2000, 1, 10)
+	if !slices.ContainsFunc(steps, func(s removalStep) bool { return s.rows == defaultCompactionBatch }) {
+		t.Errorf("the steps are %+v", steps)
 	}
 }
 

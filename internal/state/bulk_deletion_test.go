@@ -145,7 +145,7 @@ func TestBulkDeletionsMatchPlainDeletions(t *testing.T) {
 				plain.commit()
 				bulk.commit()
 			case n < 92:
-				bulk.machine.Sweep(1 + rng.IntN(20))
+				bulk.machine.Sweep(1+rng.IntN(20), 1+rng.IntN(20))
 			case n < 95:
 				plain.flush() // Whether a compaction is hashed depends on the previous one.
 				bulk.flush()

@@ -213,10 +213,11 @@ func (m *Machine) Revision() int64 { return m.keys.Revision() }
 // Sweep does two kinds of deferred work, each for at most limit items. It finishes deleting
 // bulk-deleted keys, which includes detaching them from their leases. It also removes the records
 // that the last compaction made obsolete. It reports whether the compaction has more work. It
-// removes nothing until the compaction's hash is complete. No reply depends on when Sweep runs.
-func (m *Machine) Sweep(limit int) (more bool) {
+// removes nothing until the compaction's hash is complete, and at most maxRows rows from the store.
+// No reply depends on when Sweep runs.
+func (m *Machine) Sweep(limit, maxRows int) (more bool) {
 	m.keys.Settle(limit, m.detach)
-	return m.keys.Sweep(limit)
+	return m.keys.Sweep(limit, maxRows)
 }
 
 // PendingHash returns the hasher of a compaction whose hash is due, or nil. The caller runs it in

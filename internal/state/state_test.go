@@ -83,7 +83,7 @@ func (c *session) commit() {
 func (c *session) flush() {
 	for more := true; more; {
 		c.commit()
-		more = c.machine.Sweep(2)
+		more = c.machine.Sweep(2, 2)
 	}
 	if b := c.machine.TakeBatch(); b != nil {
 		testkit.Must(c.t, c.disk.Commit(store.ConsistentIndex{Index: c.index, Term: 1}, b))

@@ -101,7 +101,7 @@ func TestDeferredRangesSeeStateAtTheirPositionInTxn(t *testing.T) {
 // flushAndSweep commits all rows, and does as much of a compaction as can be done.
 func (c *session) flushAndSweep() {
 	c.commit()
-	c.machine.Sweep(1 << 20)
+	c.machine.Sweep(1<<20, 1<<20)
 }
 
 type rejectingMeter struct{ err error }

@@ -165,7 +165,7 @@ func (f *fakeMember) done(out state.Outcome) {
 			}
 			f.machine.FinishHash(h)
 		}
-		more = f.machine.Sweep(1000)
+		more = f.machine.Sweep(1000, 1000)
 	}
 	if b := f.machine.TakeBatch(); b != nil {
 		index, term := f.machine.Applied()

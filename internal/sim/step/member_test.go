@@ -357,7 +357,7 @@ func (n *node) sweep() (more bool) {
 			n.machine.FinishHash(h)
 		}
 	}
-	more = n.machine.Sweep(10)
+	more = n.machine.Sweep(10, 10)
 	if rows := n.machine.TakeBatch(); rows != nil {
 		n.rows = append(n.rows, rows)
 	}

@@ -45,11 +45,11 @@ func (k *Keyspace) Compact(rev int64) error {
 }
 
 // Sweep performs one step of the last compaction: it removes up to limit records from memory and up
-// to limit rows from the store. It returns false when the compaction is complete.
+// to maxRows rows from the store. It returns false when the compaction is complete.
 //
 // Sweep removes nothing while the compaction's hash is pending (see PendingHash), while an older
 // Pin is held, or while a bulk deletion up to the compaction's revision is unsettled.
-func (k *Keyspace) Sweep(limit int) (more bool) {
+func (k *Keyspace) Sweep(limit, maxRows int) (more bool) {
 	if k.swept >= k.compacted {
 		return false
 	}
@@ -65,7 +65,7 @@ func (k *Keyspace) Sweep(limit int) (more bool) {
 	for left := limit; left > 0 && k.compactQueue.left > 0; left-- {
 		left -= k.compactNextKey(left)
 	}
-	moreRows := k.deadRows.remove(k.compacted, limit, func(row rowRef) {
+	moreRows := k.deadRows.remove(k.compacted, limit, maxRows, func(row rowRef) {
 		k.removed++
 		k.batch.Delete(store.Key, row.appendRowKey(make([]byte, 0, tombstoneBytes)))
 	})

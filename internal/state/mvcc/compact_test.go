@@ -62,7 +62,7 @@ func removeAll(t *testing.T, d *deadRows, rev int64, limit int) (rows []rowRef) 
 	all := d.count()
 	for more := true; more; {
 		before := len(rows)
-		more = d.remove(rev, limit, func(row rowRef) { rows = append(rows, row) })
+		more = d.remove(rev, limit, limit, func(row rowRef) { rows = append(rows, row) })
 		if len(rows)-before > limit || d.count() != all-int64(len(rows)) || d.due.count > int64(limit*dueRunLimits*maxDueRuns) {
 			t.Fatalf("a step has removed %d rows; %d of %d are removed, %d left, %d sorted", len(rows)-before, len(rows), all, d.count(), d.due.count)
 		}

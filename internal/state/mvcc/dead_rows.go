@@ -89,7 +89,7 @@ func (q *deadRowQueue) frontRemovableAt() int64 {
 // share those pages. A compaction therefore first sorts up to maxDueRuns runs of rows, one run per
 // step, and then removes all of them in revision order.
 const (
-	dueRunLimits  = 16 // length of a run, as a multiple of a step's row limit
+	dueRunLimits  = 16 // length of a run, as a multiple of a step's limit
 	maxDueRunRows = 16 << 10
 	maxDueRuns    = 64
 )
@@ -101,10 +101,10 @@ type dueRows struct {
 	removing bool // set while the runs are drained; no run is added meanwhile
 }
 
-// remove performs one step of the compaction at rev, passes up to limit rows to visit, and reports
+// remove performs one step of the compaction at rev, passes up to maxRows rows to visit, and reports
 // whether more remain. A tombstone is never removed before the value that it deleted: the value is
 // dequeued first, and the dequeued rows are removed in revision order.
-func (d *deadRows) remove(rev int64, limit int, visit func(rowRef)) (more bool) {
+func (d *deadRows) remove(rev int64, limit, maxRows int, visit func(rowRef)) (more bool) {
 	due := &d.due
 	if !due.removing {
 		due.add(d.popUpTo(rev, min(limit*dueRunLimits, maxDueRunRows)))
@@ -112,7 +112,7 @@ func (d *deadRows) remove(rev int64, limit int, visit func(rowRef)) (more bool) 
 			return true
 		}
 	}
-	for ; limit > 0 && due.count > 0; limit-- {
+	for ; maxRows > 0 && due.count > 0; maxRows-- {
 		visit(due.pop())
 	}
 	due.removing = due.count > 0

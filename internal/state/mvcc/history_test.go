@@ -100,7 +100,7 @@ func TestSweepRemovesLongHistoryInSteps(t *testing.T) {
 		}
 	}
 	pieces := 1
-	for k.Sweep(piece) {
+	for k.Sweep(piece, piece) {
 		pieces++
 	}
 	if pieces < times/piece || k.Removed() != times-4 {

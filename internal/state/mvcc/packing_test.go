@@ -64,7 +64,7 @@ func (k *storedKeyspace) compact(rev int64) {
 	for testkit.Value(h.Step(1000))(k.t) {
 	}
 	k.FinishHash(h)
-	for k.Sweep(1000) {
+	for k.Sweep(1000, 1000) {
 		k.Settle(1000, func(Key, int64) {})
 	}
 }

@@ -147,7 +147,7 @@ func hashAndSweep(t *testing.T, k *mvcc.Keyspace, limit int) (more bool) {
 		return true
 	}
 	k.Settle(limit, func(mvcc.Key, int64) {})
-	return k.Sweep(limit)
+	return k.Sweep(limit, limit)
 }
 
 // flushableKeyspace is a keyspace with a store for its rows.

@@ -132,7 +132,7 @@ func (k *keyspace) compact(rev int64) {
 			}
 			k.keys.FinishHash(h)
 		}
-		more = k.keys.Sweep(100)
+		more = k.keys.Sweep(100, 100)
 	}
 	k.flush()
 }
