@@ -5,6 +5,7 @@ import (
 	"crypto/x509"
 	"encoding/pem"
 	"fmt"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -21,18 +22,18 @@ import (
 //
 // Each test creates its entries in an order that differs from the expected one.
 
-// kvctlFunc runs kvctl, and returns its output whatever the exit code.
-type kvctlFunc func(args ...string) string
+// commandFunc runs kvctl or kvd, and returns its output.
+type commandFunc func(args ...string) string
 
 // expectOrder checks in which order the items first appear in the output of a command.
-func expectOrder(t *testing.T, kvctl kvctlFunc, command string, items ...string) {
+func expectOrder(t *testing.T, run commandFunc, command string, items ...string) {
 	t.Helper()
-	output := kvctl(strings.Fields(command)...)
+	output := run(strings.Fields(command)...)
 	previous := -1
 	for _, item := range items {
 		at := strings.Index(output, item)
 		if at <= previous {
-			t.Errorf("kvctl %s does not list %q in that order:\n%s", command, items, output)
+			t.Errorf("%q does not list %q in that order:\n%s", command, items, output)
 			return
 		}
 		previous = at
@@ -40,13 +41,13 @@ func expectOrder(t *testing.T, kvctl kvctlFunc, command string, items ...string)
 }
 
 // expectOrderAlsoInJSON is expectOrder for items that look the same in both formats.
-func expectOrderAlsoInJSON(t *testing.T, kvctl kvctlFunc, command string, items ...string) {
+func expectOrderAlsoInJSON(t *testing.T, run commandFunc, command string, items ...string) {
 	t.Helper()
-	expectOrder(t, kvctl, command, items...)
-	expectOrder(t, kvctl, command+" -w json", items...)
+	expectOrder(t, run, command, items...)
+	expectOrder(t, run, command+" -w json", items...)
 }
 
-func kvctlAt(t *testing.T, endpoints ...string) kvctlFunc {
+func kvctlAt(t *testing.T, endpoints ...string) commandFunc {
 	return func(args ...string) string {
 		output, _ := oracle.Kvctl(t).Run(t, append([]string{"--endpoints=" + strings.Join(endpoints, ",")}, args...)...)
 		return output
@@ -156,6 +157,26 @@ func TestListsOfTheBuiltinCAKeepTheirOrder(t *testing.T) {
 		}
 	}
 	expectOrder(t, h.MustKvctl, "cluster invitations", tokens[2], tokens[0], tokens[1]) // the earliest expiry first
+}
+
+func TestListOfABackupKeepsItsOrder(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	kvd := func(args ...string) string { return oracle.Kvd(t).MustRun(t, args...) }
+	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{Args: []string{"--backup=file://" + dir}})
+	awaitSnapshot := func(generation string) {
+		testkit.Eventually(t, "a snapshot of generation "+generation, func() bool {
+			return len(testkit.Value(filepath.Glob(filepath.Join(dir, generation+"*", "snapshot-*")))(t)) > 0
+		})
+	}
+	awaitSnapshot("000001-")
+	testkit.Value(m.Client().Put(t.Context(), "key", "value"))(t)
+	m.Stop()
+	testkit.Must(t, os.RemoveAll(m.DataDir)) // A new log starts a new generation.
+	m.Restart()
+	awaitSnapshot("000002-")
+
+	expectOrderAlsoInJSON(t, kvd, "backup list file://"+dir, "000001-", "000002-") // the oldest first
 }
 
 // serialOf returns the serial number of a certificate as kvctl prints it.
