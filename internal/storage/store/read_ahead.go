@@ -92,12 +92,16 @@ func (r *fileReader) Prefetch(bucket Bucket, from []byte, rows, size int) (next 
 	}
 	pageSize := int64(r.handle.db.Info().PageSize)
 	for more := true; more; more = from != nil && rows > 0 && size > 0 {
-		var leaves []int64
+		var leaves []leafRef
 		leaves, from = r.leavesFrom(uint64(b.Root()), from)
 		ends := r.requestFirstPages(leaves, pageSize)
-		for i, at := range leaves {
-			page := r.pageAt(at)
-			r.willNeed(ends[i], at+int64(len(page)))
+		for i, leaf := range leaves {
+			page := r.pageAt(leaf.offset)
+			end := leaf.offset + int64(len(page))
+			if size <= 0 && ends[i] < end { // Leaves that are already requested cost nothing more.
+				return bytes.Clone(leaf.firstKey)
+			}
+			r.willNeed(ends[i], end)
 			rows -= rowCount(page)
 			size -= len(page)
 		}
@@ -105,9 +109,15 @@ func (r *fileReader) Prefetch(bucket Bucket, from []byte, rows, size int) (next 
 	return bytes.Clone(from)
 }
 
-// leavesFrom returns the offsets of up to prefetchLeaves leaves in key order, starting with the one
+// leafRef is a leaf as its branch page describes it.
+type leafRef struct {
+	offset   int64
+	firstKey []byte
+}
+
+// leavesFrom returns up to prefetchLeaves leaves in key order, starting with the one
 // that would contain key. It also returns the first key of the following leaf, or nil at the end.
-func (r *fileReader) leavesFrom(root uint64, key []byte) (leaves []int64, next []byte) {
+func (r *fileReader) leavesFrom(root uint64, key []byte) (leaves []leafRef, next []byte) {
 	pageSize := int64(r.handle.db.Info().PageSize)
 	var parent []byte
 	var index, count int
@@ -130,22 +140,24 @@ func (r *fileReader) leavesFrom(root uint64, key []byte) (leaves []int64, next [
 		if len(leaves) == prefetchLeaves {
 			return leaves, first
 		}
-		leaves = append(leaves, int64(child)*pageSize)
+		leaves = append(leaves, leafRef{int64(child) * pageSize, first})
 	}
 	return leaves, next
 }
 
 // requestFirstPages requests at least the first page of each leaf, and returns the offset at which each
 // leaf's request ends.
-func (r *fileReader) requestFirstPages(leaves []int64, pageSize int64) (ends []int64) {
+func (r *fileReader) requestFirstPages(leaves []leafRef, pageSize int64) (ends []int64) {
 	start := 0
-	for i, at := range leaves {
-		if i+1 < len(leaves) && at < leaves[i+1] && leaves[i+1]-at <= prefetchGapBytes {
-			ends = append(ends, leaves[i+1])
-			continue
+	for i, leaf := range leaves {
+		if i+1 < len(leaves) {
+			if next := leaves[i+1].offset; leaf.offset < next && next-leaf.offset <= prefetchGapBytes {
+				ends = append(ends, next)
+				continue
+			}
 		}
-		ends = append(ends, at+pageSize)
-		r.willNeed(leaves[start], at+pageSize)
+		ends = append(ends, leaf.offset+pageSize)
+		r.willNeed(leaves[start].offset, leaf.offset+pageSize)
 		start = i + 1
 	}
 	return ends

@@ -71,6 +71,23 @@ func TestPrefetchReadsScatteredLeaves(t *testing.T) {
 	}
 }
 
+// A sync of the WAL can wait for everything that was requested.
+func TestPrefetchOfLargeValuesStopsAtItsLimit(t *testing.T) {
+	const rows, valueBytes = 100, 200 << 10
+	f := open(t, filepath.Join(t.TempDir(), "db"))
+	var b Batch
+	for i := range rows {
+		b.Put(Key, revision(i), make([]byte, valueBytes))
+	}
+	testkit.Must(t, f.Commit(ConsistentIndex{Index: 1, Term: 1}, &b))
+	r := testkit.Value(f.newReader())(t)
+	defer r.Close()
+	next := r.Prefetch(Key, revision(0), rows, 5*valueBytes)
+	if bytes.Compare(next, revision(5)) < 0 || bytes.Compare(next, revision(10)) > 0 {
+		t.Errorf("a request for five rows ends at %x", next)
+	}
+}
+
 func TestLeavesAreListedOnceInKeyOrder(t *testing.T) {
 	f := open(t, filepath.Join(t.TempDir(), "db"))
 	fill(t, f, 0, uncachedRows) // The tree has three levels.
@@ -79,10 +96,10 @@ func TestLeavesAreListedOnceInKeyOrder(t *testing.T) {
 	rows := 0
 	var from []byte
 	for more := true; more; more = from != nil {
-		var leaves []int64
+		var leaves []leafRef
 		leaves, from = r.leavesFrom(uint64(r.tx.Bucket([]byte(Key)).Root()), from)
-		for _, at := range leaves {
-			rows += rowCount(r.pageAt(at))
+		for _, leaf := range leaves {
+			rows += rowCount(r.pageAt(leaf.offset))
 		}
 		if from != nil && !bytes.Equal(from, revision(rows)) {
 			t.Fatalf("after %d rows, the next leaf begins at %x", rows, from)
