@@ -42,7 +42,7 @@ func (m *missingHashes) observe(v *state.View) (appeared bool) {
 	return !m.isReported.Swap(report) && report
 }
 
-const missingHashesText = "the members' data is not being compared, because each compaction begins " +
+const missingHashesText = "the members' data is not being compared after compactions, because each one begins " +
 	"before the previous one has finished"
 
 // Symptoms returns the symptoms that the background tasks have found. It is safe for concurrent use.
