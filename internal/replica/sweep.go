@@ -18,9 +18,11 @@ const pauseFactor = 4
 const maxStepBatches = 16
 
 // A removal step should rewrite about stepCommitBytes of the database, because a sync of the WAL waits for
-// those writes. What a row costs depends on its neighbors, so each step is sized by the previous one.
+// those writes. It may always take as long as stepCommits empty commits, or slow syncs would dominate the
+// removal. What a row costs depends on its neighbors, so each step is sized by the previous one.
 const (
 	stepCommitBytes = 2 << 20
+	stepCommits     = 8
 	firstStepRows   = 128
 	minStepRows     = 32
 )
@@ -34,7 +36,7 @@ type sweepState struct {
 	sweepScheduled bool          // sweepTimer is running
 	sweepPause     time.Duration // the next duration of sweepTimer
 	written        uint64        // total number of writes at the last step
-	stepRows       int           // rows that the next step can remove within stepCommitBytes
+	stepRows       int           // rows that the next step should remove; see stepCommitBytes
 	// committingRemoval is true while the rows of the previous step are being committed. When that
 	// commit is done, removalDone receives that step.
 	committingRemoval bool
@@ -130,6 +132,9 @@ func (a *applier) nextStepSize(c state.Counts) (limit, maxRows int) {
 	a.written = written
 	batch := a.options.CompactionBatch
 	limit = min(max(batch, keepUp), maxStepBatches*batch)
+	if batch != defaultCompactionBatch || a.options.CompactionPause != defaultCompactionPause {
+		return limit, limit // The operator has chosen the batches.
+	}
 	return limit, min(max(a.stepRows, keepUp), limit)
 }
 
@@ -137,15 +142,21 @@ func (a *applier) nextStepSize(c state.Counts) (limit, maxRows int) {
 func (a *applier) finishRemoval(step removalStep) {
 	a.committingRemoval = false
 	a.sweepPause = a.pauseAfter(step)
-	fitting := int64(step.rows) * stepCommitBytes / max(step.rewritten, 1)
-	a.stepRows = max(int(min(fitting, 2*int64(step.rows))), minStepRows)
-	if step.isLast {
-		a.stepRows = firstStepRows // The next compaction begins with the oldest rows, which are the most scattered.
+	a.stepRows = step.nextRows(a.deps.Store.FastestCommit())
+}
+
+// nextRows returns the number of rows for the step after this one.
+func (s removalStep) nextRows(emptyCommit time.Duration) int {
+	if s.isLast {
+		return firstStepRows // The next compaction begins with the oldest rows, which are the most scattered.
 	}
+	byBytes := stepCommitBytes / float64(max(s.rewritten, 1))
+	byTime := float64(stepCommits*emptyCommit) / float64(max(s.took, 1))
+	return max(int(float64(s.rows)*min(max(byBytes, byTime), 2)), minStepRows)
 }
 
 // pauseAfter returns the pause after a step: pauseFactor times its duration, within limits. A part of a batch
-// gets its share of those limits, so splitting a batch adds no wait.
+// gets its share of those limits, so splitting a batch adds no pause.
 func (a *applier) pauseAfter(step removalStep) time.Duration {
 	pause := a.options.CompactionPause
 	if batch := a.options.CompactionBatch; step.rows < batch {

@@ -272,6 +272,37 @@ func TestPauseBetweenCompactionStepsIsProportionalAndBounded(t *testing.T) {
 	}
 }
 
+func TestStepIsSizedByThePreviousOne(t *testing.T) {
+	const ms = time.Millisecond
+	for name, c := range map[string]struct {
+		step        removalStep
+		emptyCommit time.Duration
+		want        int
+	}{
+		"too large":     {removalStep{rows: 400, took: 40 * ms, rewritten: 4 * stepCommitBytes}, ms, 100},
+		"far too large": {removalStep{rows: 40, took: time.Second, rewritten: 100 * stepCommitBytes}, ms, minStepRows},
+		"small":         {removalStep{rows: 400, took: 40 * ms, rewritten: 4096}, ms, 800},
+		"slow syncs":    {removalStep{rows: 400, took: 80 * ms, rewritten: 4 * stepCommitBytes}, 20 * ms, 800},
+		"last":          {removalStep{rows: 400, isLast: true}, ms, firstStepRows},
+	} {
+		if got := c.step.nextRows(c.emptyCommit); got != c.want {
+			t.Errorf("%s: %d rows, want %d", name, got, c.want)
+		}
+	}
+}
+
+func TestExplicitBatchesAreNotSplit(t *testing.T) {
+	for _, o := range []Options{
+		{CompactionBatch: 10 * defaultCompactionBatch, CompactionPause: defaultCompactionPause},
+		{CompactionBatch: defaultCompactionBatch, CompactionPause: time.Second},
+	} {
+		a := &applier{environment: &environment{options: o}, sweepState: sweepState{stepRows: minStepRows}}
+		if _, rows := a.nextStepSize(state.Counts{}); rows != o.CompactionBatch {
+			t.Errorf("a step removes %d rows of a batch of %d", rows, o.CompactionBatch)
+		}
+	}
+}
+
 // removalSteps writes the keys once, overwrites every nth of them, and compacts. It returns the steps of the removal.
 func removalSteps(t *testing.T, keys, nth, valueBytes int) (steps []removalStep) {
 	h := newTestMember(t)

@@ -36,7 +36,7 @@ type File struct {
 	size, inUse  atomic.Int64
 	measured     atomic.Pointer[time.Time] // when size and inUse were last updated, by Open or a commit
 	measurements atomic.Uint64             // incremented before each update of size and inUse
-	rewritten    atomic.Int64              // see RewrittenBytes
+	costs        commitCosts
 
 	freeing sync.WaitGroup // goroutines that close replaced files
 }
@@ -146,11 +146,7 @@ func (f *File) commit(h *handle, at ConsistentIndex, batches []*Batch) (err erro
 		return err
 	}
 	stats := tx.Stats()
-	rewritten := stats.GetPageAlloc()
-	for _, batch := range batches {
-		rewritten -= int64(batch.Bytes())
-	}
-	f.rewritten.Add(max(rewritten, 0))
+	f.costs.record(stats.GetPageAlloc(), time.Since(start), batches)
 	if f.options.OnCommit != nil {
 		f.options.OnCommit(CommitTimes{
 			Rebalance: stats.GetRebalanceTime(),
@@ -241,10 +237,6 @@ func (f *File) InUse() int64 { return f.inUse.Load() }
 // counter still has the value that it had before a commit began, InUse does not include that commit
 // yet.
 func (f *File) MeasurementCount() uint64 { return f.measurements.Load() }
-
-// RewrittenBytes returns how much all commits since Open have written beyond the size of their own rows.
-// A commit rewrites every page in which it changes or removes a row.
-func (f *File) RewrittenBytes() int64 { return f.rewritten.Load() }
 
 func (f *File) sinceCommit() time.Duration { return time.Since(*f.measured.Load()) }
 
