@@ -109,12 +109,14 @@ func TestAPackageSwapDuringARenewalKeepsTheTimer(t *testing.T) {
 	h.run("dpkg -i " + p.clientDeb + " && systemctl enable --now kvd-renew@app.timer")
 	const running = "pgrep -af '^/bin/sleep infinity'"
 	h.waitFor(running, "sleep")
+	// The run must end as a successful one does. A failed service wakes its timer at the next reload, without the package's help.
+	const endRun = "systemctl stop kvd-renew@app.service && systemctl reset-failed 'kvd-renew@*.service'"
 	for _, swap := range []struct{ remove, install string }{
 		{"dpkg -r kvctl", "dpkg -i " + p.deb},
 		{"dpkg -P kvd", "rpm -i --nodeps " + p.rpm},
 		{"rpm -e kvd", "dpkg -i " + p.clientDeb},
 	} {
-		h.run(swap.remove + " && systemctl daemon-reload && systemctl stop kvd-renew@app.service && " + swap.install)
+		h.run(swap.remove + " && systemctl daemon-reload && " + endRun + " && " + swap.install)
 		h.waitFor(running, "sleep")
 	}
 }
