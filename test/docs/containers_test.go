@@ -17,3 +17,15 @@ func TestContainerReferenceShowsTheShippedFiles(t *testing.T) {
 		}
 	}
 }
+
+func TestTheREADMELinksToTheExceptionsFromOneChangedImageLine(t *testing.T) {
+	const link = "(docs/guides/containers.md#when-changing-the-image-is-not-enough)"
+	for paragraph := range strings.SplitSeq(testkit.Read(t, "../../README.md"), "\n\n") {
+		if text := strings.Join(strings.Fields(paragraph), " "); strings.Contains(text, "image line") {
+			testkit.Contains(t, text, link)
+		}
+	}
+	_, rest, _ := strings.Cut(testkit.Read(t, "../../docs/guides/containers.md"), "### When changing the image is not enough\n")
+	section, _, _ := strings.Cut(rest, "\n#")
+	testkit.Contains(t, section, "Bitnami", "shell", "force-new-cluster")
+}
