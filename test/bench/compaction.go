@@ -172,7 +172,9 @@ func (g *growingStore) copyUnderLoad(ctx context.Context) (m metrics, err error)
 		return nil, err
 	}
 	defer closeAll()
-	_, err = withBackgroundLoad(ctx, conns, 1, putDespiteTimeouts, func(ctx context.Context) (err error) {
+	others := space{prefix: "/other/key-", n: small.n, bytes: small.bytes} // not among the keys that the learner must have
+	put := func(c caller) op { return despiteTimeouts(others.put(c)) }
+	_, err = withBackgroundLoad(ctx, conns, 1, put, func(ctx context.Context) (err error) {
 		m, err = g.copyToLearner(ctx)
 		return err
 	})

@@ -41,6 +41,17 @@ func TestCompactionsAreMeasuredWithTheFileCachedAndEvicted(t *testing.T) {
 	}
 }
 
+func TestALearnerCopiesThePodsBesideOtherWrites(t *testing.T) {
+	t.Parallel()
+	o := testkit.Value(parseOptions([]string{"-kvd", oracle.Kvd(t).Path, "-only", podsLearnerName, "-pods-gb", "0.01"}, io.Discard))(t)
+	kvd := testkit.Value(newSubject(kvdName, o.kvd))(t)
+	b := benchmark{options: o, dir: t.TempDir(), log: io.Discard, results: &results{Subjects: []*subject{kvd}}}
+	testkit.Must(t, b.dataSetRounds(t.Context()))
+	if faults := b.results.faults(); len(faults) > 0 || len(b.results.Measurements) != 2 {
+		t.Fatalf("measured %v, with the faults %q", b.results.Measurements, faults)
+	}
+}
+
 func TestOnlyChoosesTheStepsOfPods(t *testing.T) {
 	for only, want := range map[string]string{
 		"pods":                    "/fill /cached /evicted /cached /evicted",
