@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
 	"slices"
 	"time"
 )
@@ -30,7 +31,7 @@ const (
 
 // Names of metrics of a compaction.
 const (
-	residentShare = "resident_share" // of the database file, when the compaction begins
+	residentShare = "resident_share" // of the database file, once it is cached or evicted
 	readFromDisk  = "read_mb"
 )
 
@@ -107,7 +108,7 @@ func (b *benchmark) runDataSet(ctx context.Context, sub *subject, d dataSet) err
 		return err
 	}
 	defer p.Kill()
-	g := &growingStore{keys: d.keys}
+	g := &growingStore{keys: d.keys, settle: b.options.settle}
 	for _, s := range d.steps(b.options.rounds, b.options.history) {
 		g.stage = b.stage(s.round)
 		g.process = p
@@ -224,6 +225,9 @@ func (c compaction) run(g *growingStore, ctx context.Context) (metrics, error) {
 	}
 	share, err := c.prepare(g.process)
 	if err != nil {
+		return nil, err
+	}
+	if err := awaitSteadyDisk(ctx, filepath.Dir(g.process.DataDir), g.settle); err != nil {
 		return nil, err
 	}
 	m, err := g.window(c.name, func() (t tally, err error) {

@@ -13,7 +13,7 @@ import (
 
 func TestCompactionsAreMeasuredWithTheFileCachedAndEvicted(t *testing.T) {
 	t.Parallel()
-	args := []string{"-kvd", oracle.Kvd(t).Path, "-only", podsName, "-pods-gb", "0.01", "-history", "100", "-rounds", "1"}
+	args := []string{"-kvd", oracle.Kvd(t).Path, "-only", podsName, "-pods-gb", "0.01", "-history", "100", "-rounds", "1", "-settle", "50ms"}
 	o := testkit.Value(parseOptions(args, io.Discard))(t)
 	kvd := testkit.Value(newSubject(kvdName, o.kvd))(t)
 	dir := t.TempDir()

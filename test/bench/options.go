@@ -77,7 +77,7 @@ func parseOptions(args []string, output io.Writer) (options, error) {
 	f.IntVar(&o.turns, "turns", 1, "above 1, the servers of a round run together and take so many turns at each work of one or three members")
 	f.DurationVar(&o.duration, "duration", 4*time.Second, "of each workload in each round")
 	f.IntVar(&o.fillKeys, "fill-keys", 1_000_000, "keys of 256 B for the restart, the memory and the workload smallcompact")
-	f.DurationVar(&o.settle, "settle", 8*time.Second, "time before the memory is read")
+	f.DurationVar(&o.settle, "settle", 8*time.Second, "time before the memory is read, and time without a disk stall before a compaction")
 	f.DurationVar(&o.p99Limit, "p99-limit", 50*time.Millisecond, "the p99 latency that writes must stay below in the workload kubernetes")
 	f.IntVar(&o.kills, "kills", 5, "of the leader of three, in each round")
 	f.IntVar(&o.learnerMB, "learner-mb", 1024, "`MiB` of values that a new learner catches up")

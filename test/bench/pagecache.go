@@ -1,15 +1,19 @@
 package main
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
 	"os"
 	"path/filepath"
 	"strings"
+	"time"
 	"unsafe"
 
 	"golang.org/x/sys/unix"
+
+	"kvd/internal/base/clock"
 )
 
 // maxEvictedShare is the resident share up to which a file counts as evicted. A running server rereads a few pages.
@@ -66,6 +70,39 @@ func (p *process) evictFile() (share float64, err error) {
 		}
 	}
 	return 0, fmt.Errorf("%.0f%% of %s stays in the page cache; -dir must be on a disk", 100*share, file.Name())
+}
+
+// awaitSteadyDisk waits until no sync in dir has stalled for the given time, or for at most a minute. A virtual
+// machine may return evicted pages to its host, and all its disk requests can stall meanwhile.
+func awaitSteadyDisk(ctx context.Context, dir string, steadyFor time.Duration) error {
+	const (
+		stall    = 30 * time.Millisecond
+		interval = 5 * time.Millisecond
+		limit    = time.Minute
+	)
+	file, err := os.CreateTemp(dir, "fsync-")
+	if err != nil {
+		return err
+	}
+	defer func() { _ = os.Remove(file.Name()) }()
+	defer file.Close()
+	began := time.Now()
+	for lastStall := began; time.Since(lastStall) < steadyFor && time.Since(began) < limit; {
+		at := time.Now()
+		if _, err := file.WriteAt(noise[:4096], 0); err != nil {
+			return err
+		}
+		if err := file.Sync(); err != nil {
+			return err
+		}
+		if time.Since(at) > stall {
+			lastStall = time.Now()
+		}
+		if err := clock.Sleep(ctx, interval); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // pageOut makes the kernel reclaim the pages of the file that a process has mapped.
