@@ -5,7 +5,7 @@ package watch
 // watchers, or if any of them is unsynced, has failed, or starts at a future revision.
 //
 // If eagerly is set and all watchers have Spec.Progress, further Progress messages report new
-// revisions for a few seconds; see package eager.
+// revisions for a short time; see package eager.
 func (s *Sink) RequestProgress(eagerly bool) {
 	h := s.hub
 	h.mu.Lock()

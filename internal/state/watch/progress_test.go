@@ -8,6 +8,9 @@ import (
 	"kvd/internal/state/watch/eager"
 )
 
+// severalRounds lets the notifier run repeatedly, and uses up only a small part of the window.
+const severalRounds = 10 * eager.Spacing
+
 // afterEagerRequest runs f in fake time with a sink that has one watcher of "a", and has taken the reply to
 // an eager progress request at revision 2.
 func afterEagerRequest(t *testing.T, o Options, f func(k *keyspace, s *Sink, w *Watcher)) {
@@ -37,7 +40,7 @@ func (k *keyspace) expectEager(s *Sink, rev int64) {
 
 func (k *keyspace) expectNothing(s *Sink) {
 	k.t.Helper()
-	time.Sleep(time.Second)
+	time.Sleep(severalRounds)
 	if m := s.Take(); m != nil {
 		k.t.Errorf("got %+v, want no message", m)
 	}
@@ -48,7 +51,7 @@ func TestEagerProgressFollowsTheEventsThatItCovers(t *testing.T) {
 		k.expectEager(s, k.put("other", ""))
 		k.put("a", "")
 		last := k.put("other", "")
-		time.Sleep(time.Second)
+		time.Sleep(severalRounds)
 		k.expect(s, Events, w)
 		k.expectEager(s, last)
 		k.expectNothing(s)
@@ -64,7 +67,7 @@ func TestOnlyOneEagerNotificationIsQueued(t *testing.T) {
 		var last int64
 		for range 10 {
 			last = k.put("other", "")
-			time.Sleep(100 * time.Millisecond)
+			time.Sleep(severalRounds)
 		}
 		k.expectEager(s, 3)
 		k.expectEager(s, last)
@@ -116,7 +119,7 @@ func TestPeriodicNotificationDoesNotOvertakeAnEagerOne(t *testing.T) {
 	afterEagerRequest(t, Options{}, func(k *keyspace, s *Sink, w *Watcher) {
 		for range 2 {
 			k.put("other", "")
-			time.Sleep(time.Second + eager.Spacing/2)
+			time.Sleep(severalRounds + eager.Spacing/2)
 		}
 		if rev, ok := w.Progress(); ok {
 			t.Errorf("progress at revision %d while revision 3 is queued", rev)

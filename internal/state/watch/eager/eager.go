@@ -1,6 +1,6 @@
 // Package eager schedules eager progress notifications, for both members and proxies.
 //
-// For a few seconds after a progress request, a watch stream is notified of new revisions without
+// For a short time after a progress request, a watch stream is notified of new revisions without
 // further requests. A client that serves consistent reads from a cache, as kube-apiserver does,
 // would otherwise wait for its own next poll. The design of package watch has the rules.
 package eager
@@ -11,8 +11,9 @@ import (
 )
 
 const (
-	// Window is how long after a progress request a stream receives eager notifications.
-	Window = 5 * time.Second
+	// Window is how long after a progress request a stream receives eager notifications. It must outlast
+	// kube-apiserver's 100 ms between two requests. A long one would waste the rounds on rarely read resources.
+	Window = 500 * time.Millisecond
 	// Spacing is the time between two rounds of notifications for a single stream. See pauseFor.
 	Spacing = 3 * time.Millisecond
 	// A round checks every watcher. This many of them count as one more stream.

@@ -70,7 +70,7 @@ func TestRevisionsAreReportedOnlyDuringTheWindow(t *testing.T) {
 }
 
 func TestCostIsBoundedAtAnyWriteRate(t *testing.T) {
-	const duration = 4 * time.Second
+	const duration = Window * 4 / 5
 	for _, c := range []struct {
 		streams, watchers int
 		pause             time.Duration
@@ -91,14 +91,31 @@ func TestCostIsBoundedAtAnyWriteRate(t *testing.T) {
 	}
 }
 
+// kube-apiserver reads each of its resources about once a minute. Three of them put all resources on each member.
+func TestRareRequestsLeaveTheRoundsToAStreamThatIsReadOften(t *testing.T) {
+	const seconds, writesPerSecond = 60, 60
+	withNotifier(t, func(n *Notifier, sleep func(time.Duration)) {
+		often := &countingStream{watchers: 1}
+		for range seconds {
+			n.Requested(&countingStream{watchers: 1})
+			for range writesPerSecond {
+				n.Requested(often)
+				n.Advanced()
+				sleep(time.Second / writesPerSecond)
+			}
+		}
+		often.want(t, "beside one rare request per second", seconds*writesPerSecond)
+	})
+}
+
 func TestBlockedStreamIsRetriedWithoutANewRevision(t *testing.T) {
 	withNotifier(t, func(n *Notifier, sleep func(time.Duration)) {
 		s := &countingStream{watchers: 1, isBlocked: true}
 		n.Requested(s)
 		n.Advanced()
-		sleep(time.Second)
+		sleep(Window / 4)
 		s.isBlocked = false
-		sleep(time.Second)
+		sleep(Window / 4)
 		s.want(t, "once it is unblocked", 1)
 
 		s.isBlocked = true
