@@ -6,7 +6,13 @@ import (
 	"fmt"
 	"slices"
 	"time"
+
+	"kvd/internal/base/clock"
 )
+
+// periodicReadsDelay is how long after its start kube-apiserver begins to read every resource about once a minute. Those
+// reads compete with the measured ones for progress notifications.
+const periodicReadsDelay = time.Minute
 
 // consistentWorkload reads through a server that has Kubernetes' watch cache. README.md describes
 // these workloads.
@@ -95,14 +101,17 @@ func (b *benchmark) runOnServer(ctx context.Context, sub *subject, s *consistent
 	if len(chosen) == 0 {
 		return nil
 	}
-	start := startKubeAPIServer
+	start, warmUp := startKubeAPIServer, periodicReadsDelay
 	if chosen[0].kubeCache {
-		start = startKubeCache
+		start, warmUp = startKubeCache, 0
 	}
 	if s.server, err = start(ctx, s.clusterStage); err != nil {
 		return err
 	}
 	defer s.server.Kill()
+	if err := clock.Sleep(ctx, warmUp); err != nil {
+		return err
+	}
 	for _, w := range chosen {
 		run := func(ctx context.Context, _ *clusterStage) (metrics, error) { return w.run(s, ctx) }
 		for round := 1; round <= b.options.rounds && (round == 1 || !w.once); round++ {
