@@ -37,7 +37,7 @@ func followsEagerProgress(t *testing.T, c *client, kv clientv3.KV) bool {
 	last := testkit.Receive(t, "the response to the progress request", updates)
 	testkit.Must(t, last.err)
 	var delivered int64
-	for range 5 {
+	for range 2 { // All puts must fit into one window, also on a slow disk.
 		event := mustPut(t, kv, watched)
 		for latest := mustPut(t, kv, key); last.revision < latest; {
 			select {

@@ -100,7 +100,7 @@ func (s *progressStream) wantNotifications(kv clientv3.KV, otherRequests ...func
 		for _, request := range otherRequests {
 			request()
 		}
-		for range 3 {
+		for range 2 { // All puts must fit into one window, also on a slow disk.
 			watched := mustPut(s.t, kv, "a", "").Header.Revision
 			if !s.learns(mustPut(s.t, kv, "unwatched", "").Header.Revision) {
 				return false

@@ -12,7 +12,7 @@ import (
 
 const (
 	// Window is how long after a progress request a stream receives eager notifications. It must outlast
-	// kube-apiserver's 100 ms between two requests. A long one would waste the rounds on rarely read resources.
+	// kube-apiserver's 100 ms between two requests, with a margin. A long window wastes the rounds on rarely read resources.
 	Window = 500 * time.Millisecond
 	// Spacing is the time between two rounds of notifications for a single stream. See pauseFor.
 	Spacing = 3 * time.Millisecond
@@ -107,7 +107,7 @@ func (n *Notifier) runRound() {
 
 // pauseFor returns the pause after a round. It grows with the square of the streams, so the total rate
 // falls as more of them share it: notifications that are rarer than a client's own requests only cost
-// CPU time. After Window, each stream has either left or sent another request.
+// CPU time. It ends at Window, where a stream receives at most one notification per request.
 func pauseFor(streams int) time.Duration {
 	n := time.Duration(min(streams, int(Window/Spacing))) // prevents an overflow
 	return min(n*n*Spacing, Window)

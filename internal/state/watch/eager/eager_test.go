@@ -70,7 +70,7 @@ func TestRevisionsAreReportedOnlyDuringTheWindow(t *testing.T) {
 }
 
 func TestCostIsBoundedAtAnyWriteRate(t *testing.T) {
-	const duration = Window * 4 / 5
+	const duration = 4 * time.Second
 	for _, c := range []struct {
 		streams, watchers int
 		pause             time.Duration
@@ -79,9 +79,11 @@ func TestCostIsBoundedAtAnyWriteRate(t *testing.T) {
 			streams := make([]countingStream, c.streams)
 			for i := range streams {
 				streams[i].watchers = c.watchers
-				n.Requested(&streams[i])
 			}
 			for end := time.Now().Add(duration); time.Now().Before(end); sleep(Spacing / 8) {
+				for i := range streams {
+					n.Requested(&streams[i])
+				}
 				n.Advanced()
 			}
 			for i := range streams {
