@@ -107,7 +107,7 @@ func (n *Notifier) runRound() {
 
 // pauseFor returns the pause after a round. It grows with the square of the streams, so the total rate
 // falls as more of them share it: notifications that are rarer than a client's own requests only cost
-// CPU time. It ends at Window, where a stream receives at most one notification per request.
+// CPU time. The longest pause is Window, with which a stream receives at most one notification per request.
 func pauseFor(streams int) time.Duration {
 	n := time.Duration(min(streams, int(Window/Spacing))) // prevents an overflow
 	return min(n*n*Spacing, Window)

@@ -93,7 +93,7 @@ func TestCostIsBoundedAtAnyWriteRate(t *testing.T) {
 	}
 }
 
-// kube-apiserver reads each of its resources about once a minute. Three of them put all resources on each member.
+// kube-apiserver reads each of its resources about once a minute, which adds up to one request per second.
 func TestRareRequestsLeaveTheRoundsToAStreamThatIsReadOften(t *testing.T) {
 	const seconds, writesPerSecond = 60, 60
 	withNotifier(t, func(n *Notifier, sleep func(time.Duration)) {
