@@ -10,6 +10,7 @@ func TestUnitsRunWithFewPrivileges(t *testing.T) {
 	h.run(configure + "; cp -p /etc/kvd/kvd.toml base.toml; systemctl start kvd; kvctl put greeting hello")
 	h.step("a host without socket units runs no hook", h.checkNoHooks)
 	h.step("only the services can connect to the restart socket", h.checkRestartSocketIsPrivate)
+	h.step("the units that each installation restarts have no start limit", h.checkRepeatedRestarts)
 	h.step("a reload fails if the member's own file is invalid", h.checkFailedReload)
 	h.step("the generator logs its errors", h.checkGeneratorLog)
 	h.step("restarts work after a downgrade and an upgrade", h.checkDowngradeAndUpgrade)
@@ -28,6 +29,13 @@ func (h *host) checkRestartSocketIsPrivate() {
 	const curlCannotConnect = 7
 	h.expectFailure(curlCannotConnect, "runuser -u nobody -- curl -s --unix-socket /run/kvd-restart.sock http://localhost/")
 	h.expect("systemctl show -p NAccepted kvd-restart.socket", "NAccepted=0")
+}
+
+// checkRepeatedRestarts exceeds systemd's default of five starts in ten seconds, as installations on a fast host can.
+func (h *host) checkRepeatedRestarts() {
+	const units = " kvd-restart.socket kvd-renew@app.timer"
+	h.run("for _ in $(seq 12); do systemctl restart" + units + " || exit; done; systemctl stop kvd-renew@app.timer")
+	h.run("kvctl member may-stop && kvctl member may-stop --release")
 }
 
 func (h *host) checkFailedReload() {
