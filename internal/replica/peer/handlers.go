@@ -29,7 +29,7 @@ func (t *Transport) Routes(mux *http.ServeMux) {
 	mux.HandleFunc("/raft", t.servePost)
 	mux.HandleFunc("/raft/stream/", t.serveStream)
 	mux.HandleFunc("/raft/snapshot", t.serveSnapshot)
-	mux.HandleFunc("/raft/probing", serveProbe)
+	mux.HandleFunc("/raft/probing", t.serveProbe)
 	mux.Handle("GET "+addressPath, t.directory)
 	if t.queries.Side != nil {
 		mux.HandleFunc("POST "+SidePath, t.serveSide)

@@ -48,8 +48,12 @@ type probeResponse struct {
 	accepts string // from headerAccepts
 }
 
-// serveProbe handles a probe from another member.
-func serveProbe(w http.ResponseWriter, _ *http.Request) {
+// serveProbe handles a probe from another member. It closes the connection if the probe is meant for a third member,
+// whose host name led here when it was dialed. Otherwise the probes would keep that connection in the sender's pool.
+func (t *Transport) serveProbe(w http.ResponseWriter, r *http.Request) {
+	if t.isForAnotherMember(r) {
+		w.Header().Set("Connection", "close")
+	}
 	w.Header().Set(headerAccepts, snapshotEncoding)
 	json.NewEncoder(w).Encode(probeResponse{OK: true, Now: time.Now()}) //nolint:errcheck // the requesting member has disconnected
 }
@@ -214,6 +218,7 @@ func (p *peer) sendProbe(ctx context.Context, via *connector, u string) (remote 
 	if err != nil {
 		return remote, err
 	}
+	request.Header.Set(headerTo, p.id.String())
 	response, err := via.RoundTrip(request)
 	if err != nil {
 		return remote, err

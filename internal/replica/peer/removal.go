@@ -155,6 +155,12 @@ func (t *Transport) isUnknownAfterRecovery(id member.ID) bool {
 	return t.options.Recovered && t.recipients.Load().peers[id] == nil && !t.self.removed(id)
 }
 
+// isForAnotherMember reports whether a request names its recipient, and that is not this member.
+func (t *Transport) isForAnotherMember(r *http.Request) bool {
+	to := r.Header.Get(headerTo)
+	return to != "" && to != t.options.Member.String()
+}
+
 // RestrictToCluster wraps the handler of the peer port. It restricts kvd's own endpoints to requests between members of
 // one cluster, because the two sides of a split brain share their CA and may reuse each other's addresses.
 //
@@ -163,13 +169,12 @@ func (t *Transport) isUnknownAfterRecovery(id member.ID) bool {
 // identifies the sender.
 func (t *Transport) RestrictToCluster(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		to := r.Header.Get(headerTo)
 		from := t.directory.certified(r.TLS)
 		isHarmless := r.Method == http.MethodGet && r.URL.Path != certificatesPath // A signer adopts the revocations there.
 		switch {
 		case !strings.HasPrefix(r.URL.Path, "/kvd/") || r.URL.Path == SidePath:
 			next.ServeHTTP(w, r)
-		case to != "" && to != t.options.Member.String():
+		case t.isForAnotherMember(r):
 			http.Error(w, "member "+t.options.Member.String()+" has this address now", http.StatusPreconditionFailed)
 		case !isHarmless && from != 0 && from != t.options.Member && t.isUnknownAfterRecovery(from):
 			http.Error(w, errNotMember.Error(), http.StatusPreconditionFailed)
