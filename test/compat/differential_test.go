@@ -14,6 +14,9 @@ import (
 
 const opsOfASequence = 1_000
 
+// maxStartAhead is how many revisions in the future a generated watch may start.
+const maxStartAhead = 10
+
 // variants are the flags that sequences start their servers with, in turn.
 var variants = []struct {
 	name   string

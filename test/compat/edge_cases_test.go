@@ -176,6 +176,20 @@ func TestComparisonPermitsEagerProgressOnlyWhileAStreamQualifies(t *testing.T) {
 	}
 }
 
+func TestProgressRequestIsIgnoredBeforeAWatchersStartRevision(t *testing.T) {
+	oracle.AlsoViaProxy(t)
+	t.Parallel()
+	s := sessionOf(t)
+	s.play(
+		watchCreate(0, &pb.WatchCreateRequest{Key: []byte("a")}),
+		watchCreate(0, &pb.WatchCreateRequest{Key: []byte("b"), StartRevision: 2 * maxStartAhead}),
+		watchProgress(0), put("a", "1"), watchProgress(0), put("a", "2"),
+	)
+	if d := s.finish(); d != nil {
+		t.Error(d)
+	}
+}
+
 func TestWatchContinuesAfterCloseSend(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()

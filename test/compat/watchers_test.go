@@ -36,6 +36,9 @@ func (s *session) watch(o op) *difference {
 			return d
 		}
 	case *pb.WatchRequest_ProgressRequest:
+		if s.mayAnswerProgressLate(known) {
+			return nil
+		}
 		if d := s.catchUp(); d != nil { // a watcher that reads history suppresses the answer
 			return d
 		}
@@ -82,6 +85,17 @@ func (s *session) spareWatch(r *pb.WatchCreateRequest) {
 			}
 		}
 	}
+}
+
+// mayAnswerProgressLate reports whether a proxy could still answer a progress request that a member ignores now. The
+// proxy may forward it up to a second later, when the following writes have reached a watcher's start revision.
+func (s *session) mayAnswerProgressLate(known *watching) bool {
+	for _, w := range known.watchers {
+		if ahead := w.start - s.model.revision; ahead > 0 && ahead <= maxStartAhead {
+			return s.target.member.FrontProxy != nil
+		}
+	}
+	return false
 }
 
 // read waits until both servers have read what was sent on a stream. What goes
