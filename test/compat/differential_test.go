@@ -14,9 +14,6 @@ import (
 
 const opsOfASequence = 1_000
 
-// maxStartAhead is how many revisions in the future a generated watch may start.
-const maxStartAhead = 10
-
 // variants are the flags that sequences start their servers with, in turn.
 var variants = []struct {
 	name   string
@@ -66,6 +63,9 @@ func runSequence(t *testing.T, reference, underTest oracle.Binary, seed uint64, 
 	differences := 0
 	for len(ops) < n {
 		o := g.next()
+		if s.mayBeAnsweredLate(o) {
+			continue
+		}
 		if len(ops) == restartAt {
 			o = op{method: methodRestart, kill: g.one(2)}
 		}

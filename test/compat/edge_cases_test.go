@@ -182,8 +182,9 @@ func TestProgressRequestIsIgnoredBeforeAWatchersStartRevision(t *testing.T) {
 	s := sessionOf(t)
 	s.play(
 		watchCreate(0, &pb.WatchCreateRequest{Key: []byte("a")}),
-		watchCreate(0, &pb.WatchCreateRequest{Key: []byte("b"), StartRevision: 2 * maxStartAhead}),
-		watchProgress(0), put("a", "1"), watchProgress(0), put("a", "2"),
+		watchCreate(0, &pb.WatchCreateRequest{Key: []byte("b"), StartRevision: 4}),
+		watchProgress(0), put("a", "1"), put("a", "2"),
+		watchProgress(0), // The next revision would be the start revision.
 	)
 	if d := s.finish(); d != nil {
 		t.Error(d)

@@ -293,7 +293,7 @@ func (g *generator) watchCreate() op {
 	r.Key, r.RangeEnd = g.interval()
 	switch g.IntN(12) {
 	case 0:
-		r.StartRevision = g.model.revision + 1 + g.Int64N(maxStartAhead)
+		r.StartRevision = g.model.revision + 1 + g.Int64N(10)
 	case 1, 2, 3, 4:
 		r.StartRevision = g.past()
 	case 5:

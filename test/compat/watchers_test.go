@@ -36,9 +36,6 @@ func (s *session) watch(o op) *difference {
 			return d
 		}
 	case *pb.WatchRequest_ProgressRequest:
-		if s.mayAnswerProgressLate(known) {
-			return nil
-		}
 		if d := s.catchUp(); d != nil { // a watcher that reads history suppresses the answer
 			return d
 		}
@@ -87,12 +84,17 @@ func (s *session) spareWatch(r *pb.WatchCreateRequest) {
 	}
 }
 
-// mayAnswerProgressLate reports whether a proxy could still answer a progress request that a member ignores now. The
-// proxy may forward it up to a second later, when the following writes have reached a watcher's start revision.
-func (s *session) mayAnswerProgressLate(known *watching) bool {
+// mayBeAnsweredLate reports whether o is a progress request that a member ignores now, but a proxy could still answer.
+// The proxy may forward it up to a second later, when the following writes have reached a watcher's start revision.
+func (s *session) mayBeAnsweredLate(o op) bool {
+	request, _ := o.req.(*pb.WatchRequest)
+	known := s.model.streams[o.stream]
+	if s.target.member.FrontProxy == nil || request.GetProgressRequest() == nil || known == nil {
+		return false
+	}
 	for _, w := range known.watchers {
-		if ahead := w.start - s.model.revision; ahead > 0 && ahead <= maxStartAhead {
-			return s.target.member.FrontProxy != nil
+		if w.start > s.model.revision {
+			return true
 		}
 	}
 	return false
