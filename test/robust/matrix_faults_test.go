@@ -22,6 +22,9 @@ type matrixFault struct {
 	slow bool
 	// losesSessions marks the known fault "Sessions with a wrong MTU on all members" of docs/reference/known-issues.md.
 	losesSessions bool
+	// losesRenewals marks the known fault "Leases without new connections" of the same page. The renewed lease is then
+	// not compared with a control that stays unavailable, which expires no lease.
+	losesRenewals bool
 }
 
 // A faultStep applies an injector to some members. Steps are taken one after another.
@@ -228,7 +231,7 @@ func scenarios() []matrixFault {
 			during: steps{applyTo(unconnected, 0, 1, 2)},
 		},
 		{
-			name: "pair/no-new-connections+interruption", expect: writesResume,
+			name: "pair/no-new-connections+interruption", expect: writesResume, losesRenewals: true,
 			during: steps{applyTo(unconnected, 0, 1, 2), applyTo(isolated, 0, 1, 2).lasting(7 * time.Second)},
 		},
 		{

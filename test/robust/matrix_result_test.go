@@ -177,14 +177,16 @@ func (r *cellResult) worseThan(control *cellResult, f matrixFault) (worse failed
 	}
 	count("failed requests", r.failedRequests, control.failedRequests, requestTolerance)
 	count("canceled watches", r.canceledWatches, control.canceledWatches, streamTolerance)
-	// A control that stays unavailable grants hardly any leases that it could lose.
-	if staysUnavailable := !control.writesResume && control.latency == forever; !staysUnavailable {
+	staysUnavailable := !control.writesResume && control.latency == forever
+	if !staysUnavailable { // Otherwise the control grants hardly any leases that it could lose.
 		count("lost leases", r.lostLeases, control.lostLeases, streamTolerance)
 	}
 	if !f.losesSessions {
 		worse.check(r.lostSessions <= control.lostSessions, "lost sessions: %d instead of %d", r.lostSessions, control.lostSessions)
 	}
-	worse.check(r.leaseSurvives || !control.leaseSurvives, "the renewed lease expired")
+	if !f.losesRenewals || !staysUnavailable {
+		worse.check(r.leaseSurvives || !control.leaseSurvives, "the renewed lease expired")
+	}
 	if control.latency != forever { // Without steady progress, chance decides what there is to deliver.
 		worse.check(r.watchesDeliver || !control.watchesDeliver, "the watches fell behind")
 	}
@@ -317,6 +319,18 @@ func TestMatrixFindsWhatTwiceTheControlWouldHide(t *testing.T) {
 	} {
 		if worse := test.ours.worseThan(&test.control, matrixFault{}); len(worse) != 1 {
 			t.Errorf("%s: worse than the control in %q, want one measure", name, worse)
+		}
+	}
+}
+
+func TestMatrixExcusesALostLeaseOnlyInAMarkedRowBesideAnUnavailableControl(t *testing.T) {
+	for _, marked := range []bool{false, true} {
+		for _, resumes := range []bool{false, true} {
+			control := cellResult{leaseSurvives: true, writesResume: resumes, latency: forever}
+			worse := new(cellResult).worseThan(&control, matrixFault{losesRenewals: marked})
+			if excused := len(worse) == 0; excused != (marked && !resumes) {
+				t.Errorf("the row is marked: %t; the control resumes writes: %t; worse than the control in %q", marked, resumes, worse)
+			}
 		}
 	}
 }
