@@ -211,6 +211,7 @@ func startWithLateLeader(t *testing.T, delay time.Duration) (leader, follower *r
 	leader, follower = leaderOf(t, members)
 	slow.Store(leader.deps.Member)
 	follower.mustPut("k", "v")
+	synctest.Wait() // Otherwise the leader could apply the next entry in one batch with the put.
 	return leader, follower
 }
 
