@@ -324,13 +324,19 @@ func TestMatrixFindsWhatTwiceTheControlWouldHide(t *testing.T) {
 }
 
 func TestMatrixExcusesALostLeaseOnlyInAMarkedRowBesideAnUnavailableControl(t *testing.T) {
-	for _, marked := range []bool{false, true} {
-		for _, resumes := range []bool{false, true} {
-			control := cellResult{leaseSurvives: true, writesResume: resumes, latency: forever}
-			worse := new(cellResult).worseThan(&control, matrixFault{losesRenewals: marked})
-			if excused := len(worse) == 0; excused != (marked && !resumes) {
-				t.Errorf("the row is marked: %t; the control resumes writes: %t; worse than the control in %q", marked, resumes, worse)
-			}
+	unavailable := cellResult{leaseSurvives: true, latency: forever}
+	for name, test := range map[string]struct {
+		marked, excused bool
+		ours, control   cellResult
+	}{
+		"the known fault":        {marked: true, control: unavailable, excused: true},
+		"another row":            {control: unavailable},
+		"a lost session":         {marked: true, ours: cellResult{lostSessions: 1}, control: unavailable},
+		"a control that resumes": {marked: true, control: cellResult{leaseSurvives: true, latency: forever, writesResume: true}},
+		"a control that writes":  {marked: true, control: cellResult{leaseSurvives: true, latency: time.Millisecond}},
+	} {
+		if worse := test.ours.worseThan(&test.control, matrixFault{losesRenewals: test.marked}); len(worse) == 0 != test.excused {
+			t.Errorf("%s: worse than the control in %q", name, worse)
 		}
 	}
 }
