@@ -159,15 +159,21 @@ require_commit = $(GIT) cat-file -e '$(1)^{commit}' 2>/dev/null || { \
 	echo 'commit $(1) of an earlier release is missing; run "git fetch --unshallow", or use a full clone' >&2; exit 1; }
 
 # The latest commit that users may have, called the previous release. RELEASE.md says when to advance it.
-PREVIOUS := 622f14ad
+PREVIOUS := f12fc376
 # The file is named after the commit, because PREVIOUS may be given as a branch.
 PREVIOUS_KVD := test/.cache/bin/kvd-$(or $(shell $(GIT) rev-parse -q --verify --short=12 '$(PREVIOUS)^{commit}' 2>/dev/null),unknown)
+
+# The links are outside test/.cache/bin, which clones with another PREVIOUS may share.
+.PHONY: previous-release
+previous-release: $(PREVIOUS_KVD)
+	ln -sf bin/$(<F) test/.cache/kvd-previous
+	ln -sf bin/$(<F:kvd-%=kvctl-%) test/.cache/kvctl-previous
 
 # The releases from which the tests upgrade, and whose wrong results the tests of upgrade notes show.
 RELEASES := test/.cache/bin/kvd-1.7.2 test/.cache/bin/kvd-1.11.3 test/.cache/bin/kvd-1.12.0
 
 .PHONY: releases
-releases: $(RELEASES)
+releases: $(RELEASES) previous-release
 
 # They are built like the current binaries, so that they compare fairly and share the compiled dependencies.
 test/.cache/bin/kvd-1.7.2:  RELEASE_COMMIT := 72778b0a
@@ -284,19 +290,19 @@ restore-time: build ## measure how long deleted keys take to return from a backu
 	cd test && $(BUILT) KVD_RESTORE_MIB=1024 $(GOTEST) -vet=off -count=1 -timeout 30m -v -run '^TestTimeToRestoreKeys$$' ./robust
 
 .PHONY: fault-matrix
-fault-matrix: build oracle $(PREVIOUS_KVD) ## compare kvd with etcd and the PREVIOUS kvd under disk, network and CPU faults; CELLS=regexp; needs root and an idle machine
-	cd test && $(BUILT) KVD_TEST_PREVIOUS=$(abspath $(PREVIOUS_KVD)) KVD_MATRIX='$(or $(CELLS),.)' \
+fault-matrix: build oracle previous-release ## compare kvd with etcd and the PREVIOUS kvd under disk, network and CPU faults; CELLS=regexp; needs root and an idle machine
+	cd test && $(BUILT) KVD_MATRIX='$(or $(CELLS),.)' \
 		$(GOTEST) -vet=off -count=1 -timeout 1h -v -run '^TestFaultMatrix$$' ./robust; \
 		status=$$?; cat .cache/robust/fault-matrix.md; exit $$status
 
 GRPCIO := 1.83.1
 GRPCIO_ENV := $(abspath test/.cache/grpcio-$(GRPCIO))
 .PHONY: client-matrix
-client-matrix: build oracle $(PREVIOUS_KVD) ## compare how gRPC libraries fare while members of kvd, etcd and the PREVIOUS kvd restart; needs root, micromamba, grpc-java and an idle machine
+client-matrix: build oracle previous-release ## compare how gRPC libraries fare while members of kvd, etcd and the PREVIOUS kvd restart; needs root, micromamba, grpc-java and an idle machine
 	test -x $(GRPCIO_ENV)/bin/python || micromamba create -y -p $(GRPCIO_ENV) -c conda-forge python=3.11 grpcio=$(GRPCIO) mypy=2.3.0 ruff=0.16.9
 	$(GRPCIO_ENV)/bin/ruff check --no-cache test/clients
 	$(GRPCIO_ENV)/bin/mypy --strict --ignore-missing-imports --cache-dir=/dev/null test/clients/testdata
-	cd test && $(BUILT) KVD_TEST_PREVIOUS=$(abspath $(PREVIOUS_KVD)) KVD_TEST_GRPC_PYTHON=$(GRPCIO_ENV)/bin/python \
+	cd test && $(BUILT) KVD_TEST_GRPC_PYTHON=$(GRPCIO_ENV)/bin/python \
 		$(GOTEST) -vet=off -count=1 -timeout 20m -v -run '^TestNoClientDoesWorse' ./clients
 
 # SEED alone runs one seed and prints its timeline.

@@ -85,12 +85,17 @@ func released(t testing.TB, name string) Binary {
 	return Binary{Name: name, Path: path}
 }
 
-// Previous returns kvd's previous release, which is the second control of the matrices.
-func Previous(t testing.TB) Binary {
+// Previous returns the kvd of the previous release, which the Makefile builds from its commit.
+func Previous(t testing.TB) Binary { return previousCommand(t, "kvd") }
+
+// PreviousKvctl returns the kvctl of the previous release.
+func PreviousKvctl(t testing.TB) Binary { return previousCommand(t, "kvctl") }
+
+func previousCommand(t testing.TB, name string) Binary {
 	t.Helper()
-	path := override("previous")
-	if path == "" {
-		t.Fatal(`KVD_TEST_PREVIOUS must name the previous kvd; "make fault-matrix" and "make client-matrix" set it`)
+	path := filepath.Join(testkit.Value(root())(t), ".cache", name+"-previous")
+	if _, err := os.Stat(path); err != nil {
+		t.Fatalf(`%v; "make previous-release" builds it`, err)
 	}
 	return Binary{Name: "previous", Path: path}
 }
