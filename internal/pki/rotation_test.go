@@ -329,16 +329,15 @@ func TestListNamesOldCAExpiredUsesAndOmissions(t *testing.T) {
 // rotateCommand runs "kvctl cluster rotate" against a fleet in which the user app is connected.
 type rotateCommand struct {
 	*testFleet
-	ca       *CA
-	app      *ClientCertificate // the newest certificate of app, or nil if it is revoked
-	released bool               // the member responds as kvd 1.12 does
-	lost     int                // the number of the request whose response is lost, counted down
-	started  int                // how many rotations the commands have started
-	forced   int                // how many steps they have forced
+	ca      *CA
+	app     *ClientCertificate // the newest certificate of app, or nil if it is revoked
+	lost    int                // the number of the request whose response is lost, counted down
+	started int                // how many rotations the commands have started
+	forced  int                // how many steps they have forced
 }
 
-func newRotateCommand(t *testing.T, released bool) *rotateCommand {
-	c := &rotateCommand{testFleet: newFleet(t), released: released}
+func newRotateCommand(t *testing.T) *rotateCommand {
+	c := &rotateCommand{testFleet: newFleet(t)}
 	c.all = c.all[:1] // More members would only slow the test.
 	c.hosts = map[string]*Host{c.all[0].PeerURLs[0]: c.firstHost()}
 	c.ca = c.open()
@@ -393,14 +392,9 @@ func (c *rotateCommand) serve(_, path string, request, response any) error {
 	}
 	r := testkit.Value(fleet.Rotation(t.Context(), c.ca, c.all))(t)
 	r.Started = started
-	if c.released {
-		r.CA, r.Created, r.Started, r.Finishing = "", time.Time{}, false, false
-	}
 	var result any = r
 	switch {
-	case path == "/certificates":
-		result = testkit.Value(fleet.List(t.Context(), c.ca))(t)
-	case path == "/rotation/dependents" && !c.released:
+	case path == "/rotation/dependents":
 		result = testkit.Value(fleet.Dependents(t.Context(), c.ca, c.all))(t)
 	case path != "/rotation":
 		t.Fatalf("the member does not serve %s", path)
@@ -448,16 +442,9 @@ func (c *rotateCommand) run(o adminclient.RotateOptions, yes bool, meanwhile fun
 	return err
 }
 
-func withBothVersions(t *testing.T, test func(*testing.T, *rotateCommand)) {
-	for name, released := range map[string]bool{"current": false, "1.12": true} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) { test(t, newRotateCommand(t, released)) })
-		})
-	}
-}
-
 func TestRotateAsksAScriptOnlyBeforeALockout(t *testing.T) {
-	withBothVersions(t, func(t *testing.T, c *rotateCommand) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newRotateCommand(t)
 		script, forced := adminclient.RotateOptions{}, adminclient.RotateOptions{Force: true}
 		terminal := adminclient.RotateOptions{Force: true, Interactive: true}
 		nothing := func() {}
@@ -493,7 +480,7 @@ func TestRotateAsksAScriptOnlyBeforeALockout(t *testing.T) {
 // Two of every three passes find no quorum.
 func TestForcedRotationSucceedsOnlyOnceMembersHaveDroppedTheOldCA(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newRotateCommand(t, false)
+		c := newRotateCommand(t)
 		polls := 0
 		call := func(_, _ string, request, response any) error {
 			renewal := c.renewal(c.ca)
@@ -546,7 +533,8 @@ func TestRotateForcesNoStepOnAnOldObservation(t *testing.T) {
 // The command is interrupted at each of its requests in turn and then run twice, while the cluster changes at random.
 func TestRotateDoesOnlyWhatItHasShown(t *testing.T) {
 	testkit.Slow(t)
-	withBothVersions(t, func(t *testing.T, c *rotateCommand) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newRotateCommand(t)
 		random := rand.New(rand.NewPCG(testkit.Seed(t), 0))
 		events := []func(){func() {}, c.reissue, c.restartApp, c.begin, c.end, func() { c.end(); c.begin() }}
 		event := func() { events[random.IntN(len(events))]() }

@@ -37,7 +37,7 @@ type Use struct {
 	NotAfter  time.Time     `json:"ends"`
 	OldCA     bool          `json:"old,omitempty"`  // the active CA did not issue the certificate
 	Idle      time.Duration `json:"idle,omitempty"` // since the last connection; 0 while one is open
-	// The times since the client first and last presented the certificate. kvd 1.12 does not send them.
+	// The times since the client first and last presented the certificate.
 	FirstHandshake time.Duration `json:"first,omitempty"`
 	LastHandshake  time.Duration `json:"last,omitempty"`
 }
@@ -117,14 +117,13 @@ func distinct(all []Use) []Use {
 	newest := map[client]Use{} // the earliest use of the newest certificate
 	for _, u := range all {
 		c := client{u.User, u.Address}
-		u.FirstHandshake = max(u.FirstHandshake, u.Idle)
 		if cmp.Or(u.NotBefore.Compare(newest[c].NotBefore), cmp.Compare(u.FirstHandshake, newest[c].FirstHandshake)) > 0 {
 			newest[c] = u
 		}
 	}
 	return latest(slices.DeleteFunc(slices.Clone(all), func(u Use) bool {
 		next := newest[client{u.User, u.Address}]
-		return u.Idle > 0 && u.NotBefore.Before(next.NotBefore) && max(u.LastHandshake, u.Idle) > next.FirstHandshake
+		return u.Idle > 0 && u.NotBefore.Before(next.NotBefore) && u.LastHandshake > next.FirstHandshake
 	}))
 }
 
@@ -164,7 +163,7 @@ func (f *Fleet) usage(ctx context.Context, all []member.Member, k *keys) usage {
 		switch err := errs[i]; {
 		case errors.Is(err, errors.ErrUnsupported):
 			total.unknown = append(total.unknown,
-				fmt.Sprintf("member %s runs etcd or an older kvd, which does not report its clients", name))
+				fmt.Sprintf("member %s runs etcd, which does not report its clients", name))
 		case err != nil:
 			total.unknown = append(total.unknown, fmt.Sprintf("member %s did not report its clients: %v", name, err))
 		default:

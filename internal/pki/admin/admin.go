@@ -120,7 +120,7 @@ var ErrNotSigner = errors.New(adminclient.NotSignerPrefix)
 
 // notSigner returns ErrNotSigner, wrapped with the members to use instead.
 func (s *Server) notSigner(signers []member.Member) error {
-	remedy := "no member with the CA keys is reachable; start one, or run the command on its host if it runs an older kvd; " +
+	remedy := "no member with the CA keys is reachable; start one; " +
 		`if all are lost, see "kvd cluster create --new-authority"`
 	if signers != nil {
 		names := namesOf(signers)

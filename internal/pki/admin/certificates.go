@@ -96,6 +96,10 @@ func (s *Server) dependents(r *http.Request, ca *pki.CA) (any, error) {
 
 // revoke revokes one client certificate, or all certificates of a user.
 func (s *Server) revoke(r *http.Request, ca *pki.CA) (any, error) {
+	wait, err := time.ParseDuration(r.URL.Query().Get("wait"))
+	if err != nil {
+		return nil, fmt.Errorf("the parameter wait: %w", err)
+	}
 	found, err := ca.Revoke(r.PathValue("name"))
 	if err != nil {
 		return nil, err
@@ -103,13 +107,10 @@ func (s *Server) revoke(r *http.Request, ca *pki.CA) (any, error) {
 	for _, e := range found {
 		s.Logger.Info("revoked a certificate", "of", e.Of, "serial", e.Serial, "by", listen.UserOf(r))
 	}
-	var pending []string
-	if wait, err := time.ParseDuration(r.URL.Query().Get("wait")); err == nil { // An older kvctl does not wait.
-		ctx, cancel := context.WithTimeout(r.Context(), min(wait, surveyTimeout))
-		defer cancel()
-		fleet := s.Fleet()
-		pending = namesOf(fleet.AwaitRevocations(ctx, ca, s.Cluster.Known().Members()))
-	}
+	ctx, cancel := context.WithTimeout(r.Context(), min(wait, surveyTimeout))
+	defer cancel()
+	fleet := s.Fleet()
+	pending := namesOf(fleet.AwaitRevocations(ctx, ca, s.Cluster.Known().Members()))
 	var response []revocation
 	for _, e := range found {
 		response = append(response, revocation{e, pending})

@@ -219,7 +219,6 @@ func (c collector) Collect(to chan<- prometheus.Metric) {
 }
 
 func (c collector) collectIssued(to chan<- prometheus.Metric, expiries []pki.Expiry, now time.Time) {
-	// Released versions of kvctl read only one series of this metric.
 	first := slices.IndexFunc(expiries, func(e pki.Expiry) bool { return isOverdue(e, now) || !e.Serial.IsRenewable() && !e.HasNewerKey })
 	if first >= 0 {
 		to <- prometheus.MustNewConstMetric(c.expiry, prometheus.GaugeValue, float64(expiries[first].NotAfter.Unix()), expiries[first].User)

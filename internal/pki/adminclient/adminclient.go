@@ -47,7 +47,7 @@ func (c Client) List() (all []Entry, err error) {
 // Revocation describes a revoked certificate.
 type Revocation struct {
 	Entry
-	Pending []string `json:"pending"` // the members that may still accept it; kvd 1.13 and earlier do not tell
+	Pending []string `json:"pending"` // the members that may still accept it
 }
 
 // Revoke revokes all client certificates of the given user, or the certificate with the given

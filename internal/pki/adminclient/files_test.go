@@ -34,17 +34,6 @@ func TestRenewalKeepsFileModesAndReplacesEmptyKey(t *testing.T) {
 	}
 }
 
-func TestSignerThatIgnoresRenewabilityChangesNoFile(t *testing.T) {
-	dir := OutputDir(t.TempDir())
-	older := Client{Call: func(_, _ string, _, response any) error {
-		response.(*clientCertificate).Certificate = []byte(testkit.Read(t, testkit.NewCA(t).Issue("ann").CertFile))
-		return nil
-	}}
-	if _, err := older.IssueClient(dir, "ann", time.Hour, true); err == nil || dir.has("ann.crt") {
-		t.Errorf("got the error %v; the file exists: %t", err, dir.has("ann.crt"))
-	}
-}
-
 func TestAnyListedClientCausesAQuestionOnlyAtATerminal(t *testing.T) {
 	f := rotationFacts{state: Rotation{Step: "replacing"}, cutOff: Dependents{Clients: []Use{{User: "job", Idle: time.Second}}}}
 	for _, interactive := range []bool{false, true} {

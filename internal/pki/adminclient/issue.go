@@ -32,10 +32,6 @@ type clientCertificate struct {
 func (c Client) signClient(csr []byte, user string, validity time.Duration, renewable bool) (issued clientCertificate, err error) {
 	request := map[string]any{"request": csr, "user": user, "life": validity.String(), "renewable": renewable}
 	err = c.Call(http.MethodPost, "/certificates/client", request, &issued)
-	if err == nil && renewable && !clientcert.IsRenewablePEM(issued.Certificate) {
-		err = errors.New("this member runs kvd 1.13 or older, which cannot issue renewable certificates; " +
-			"upgrade and restart it, or use another signer")
-	}
 	return issued, err
 }
 
@@ -53,7 +49,7 @@ func (c Client) IssueClient(out OutputDir, user string, validity time.Duration, 
 		return nil, fileError(err)
 	}
 	renewed := out.has(user + ".crt")
-	// The signer checks this too, but does not know the keys of certificates from kvd 1.13 and earlier.
+	// The signer checks this too, but a stored record whose serial number is entirely random does not identify its key.
 	if isReused := key.text == nil; isReused && renewed && renewable && !out.HasRenewable(user) {
 		return nil, clientcert.ErrMixedKinds
 	}

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"net/http"
 	"slices"
-	"strings"
 	"time"
 
 	"kvd/internal/base/clock"
@@ -20,13 +19,11 @@ type Rotation struct {
 	MembersTrustOld bool      `json:"members"`
 	Until           time.Time `json:"until"`
 	ExternalCAs     []string  `json:"elsewhere"`
-
-	// kvd 1.12 and earlier do not send these fields.
-	CA        string    `json:"ca"`
-	Created   time.Time `json:"created"`
-	Started   bool      `json:"started"`
-	Finishing bool      `json:"finishing"`
-	JustEnded bool      `json:"just-ended"`
+	CA              string    `json:"ca"`
+	Created         time.Time `json:"created"`
+	Started         bool      `json:"started"`
+	Finishing       bool      `json:"finishing"`
+	JustEnded       bool      `json:"just-ended"`
 }
 
 // Dependents are the users and clients that need the CA that a rotation drops.
@@ -97,8 +94,6 @@ type RotationPlan struct {
 type rotationFacts struct {
 	state  Rotation
 	cutOff Dependents
-	// unlisted means that a member running kvd 1.12 or earlier has not listed the users that have certificates.
-	unlisted bool
 }
 
 // Rotate starts a CA rotation, or continues the one in progress, and polls until the rotation is complete or waits only
@@ -118,7 +113,6 @@ func (c Client) Rotate(ctx context.Context, o RotateOptions) (r Rotation, err er
 			r.Waiting = "" // It may be seconds old, and would make follow force the step after the one that has waited.
 			if !continues && !r.InProgress() {
 				r, err = c.postRotation(map[string]bool{"begin": true})
-				r.Started = r.Started || r.CA == "" // An older member does not tell, but was idle a moment ago.
 			}
 			if err == nil {
 				r, err = c.follow(ctx, r, o)
@@ -142,35 +136,10 @@ func (c Client) observeRotation(force bool) (f rotationFacts, err error) {
 	case err != nil || !force:
 	case f.state.AtLastStep():
 		f.cutOff = f.state.Dependents
-	case f.state.CA != "":
-		err = c.Call(http.MethodGet, "/rotation/dependents", nil, &f.cutOff)
 	default:
-		f.cutOff, f.unlisted = c.dependentsOfOlderMember(f.state)
+		err = c.Call(http.MethodGet, "/rotation/dependents", nil, &f.cutOff)
 	}
 	return f, err
-}
-
-// dependentsOfOlderMember finds the dependents at a member that runs kvd 1.12 or earlier. Its list of certificates
-// times out if another member hangs, which must not prevent an emergency rotation.
-func (c Client) dependentsOfOlderMember(r Rotation) (d Dependents, unlisted bool) {
-	d.Users = r.Users
-	if r.Step != "replacing" {
-		all, err := c.List()
-		if err != nil {
-			return Dependents{Unknown: []string{"list the certificates: " + err.Error()}}, true
-		}
-		for _, e := range all {
-			isVoid := strings.Contains(e.Note, "revoked") || strings.Contains(e.Note, "issued by the old CA")
-			if e.Serial != "" && !isVoid {
-				d.Users = append(d.Users, strings.TrimPrefix(e.Of, "user "))
-			}
-		}
-		d.Users = slices.Compact(d.Users)
-	}
-	if len(d.Users) > 0 {
-		d.Unknown = []string{`this member runs an older kvd; see "kvctl cluster certificates"`}
-	}
-	return d, false
 }
 
 // decide determines whether the command must ask. A script may run on a terminal too, so a plan that cuts off no client
@@ -181,7 +150,7 @@ func (o RotateOptions) decide(f rotationFacts) RotationPlan {
 	starts := !f.state.InProgress()
 	voidsAll := starts && len(d.Users)+len(d.Clients) > 0
 	locksOut := slices.ContainsFunc(d.Clients, func(c Use) bool { return slices.Contains(d.Users, c.User) })
-	mayLockOut := f.unlisted || len(d.Users) > 0 && len(d.Unknown) > 0
+	mayLockOut := len(d.Users) > 0 && len(d.Unknown) > 0
 	concernsOperator := o.Interactive && len(d.Clients) > 0
 	return RotationPlan{State: f.state, CutOff: d, Ask: voidsAll || locksOut || mayLockOut || concernsOperator}
 }
