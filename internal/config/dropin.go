@@ -14,9 +14,8 @@ import (
 	"kvd/internal/base/bounded"
 )
 
-// DropInVariable is set in the unit of a member whose TLS settings are in a drop-in file. It has no
-// effect. Versions that do not read drop-in files reject it as an unknown option, so they do not
-// start the member without those settings.
+// DropInVariable has no effect. It is accepted because existing hosts have a systemd drop-in that sets it, and an
+// unknown variable would keep their members from starting.
 const DropInVariable = "KVD_CONFIG_NEEDS_1_12"
 
 // DropInDir returns the directory whose *.toml files are read together with a configuration file.

@@ -12,9 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"kvd/internal/base/atomicfile"
-	"kvd/internal/config"
 	"kvd/internal/storage/vfs"
-	"kvd/internal/systemd/units"
 )
 
 // checkWritable returns an error if the planned settings cannot be written.
@@ -27,9 +25,6 @@ func (f *configFile) checkWritable() error {
 		if err := checkReplaceable(path); err != nil {
 			return err
 		}
-	}
-	if _, writesOwn := changed[f.ownPath()]; writesOwn && f.versionGuard() != "" && !vfs.Exists(f.versionGuard()) {
-		return checkReplaceable(f.versionGuard())
 	}
 	return nil
 }
@@ -87,45 +82,16 @@ func (f *configFile) store(changed fileTexts) error {
 	return nil
 }
 
-// storeOwn writes the commands' own file, or removes it if text has no content. The version guard
-// exists at least as long as the file does.
+// storeOwn writes the commands' own file, or removes it if text has no content.
 func (f *configFile) storeOwn(text []byte) error {
 	path := f.ownPath()
-	guard := f.versionGuard()
 	if len(bytes.TrimSpace(text)) == 0 {
-		return errors.Join(removeWithEmptyDir(path), removeWithEmptyDir(guard))
-	}
-	if guard != "" && !vfs.Exists(guard) {
-		if err := makeDir(filepath.Dir(guard)); err != nil {
-			return err
-		}
-		if err := atomicfile.Write(guard, fmt.Appendf(nil, versionGuardText, path), atomicfile.Options{Mode: 0o644}); err != nil {
-			return err
-		}
+		return removeWithEmptyDir(path)
 	}
 	if err := makeDir(filepath.Dir(path)); err != nil {
 		return err
 	}
 	return replaceFile(path, bytes.TrimLeft(text, "\n"), f.path)
-}
-
-const versionGuardText = `# Written by "kvd cluster". kvd 1.11 and earlier do not read
-# %s, and would start this member without TLS.
-# They reject this variable. Before a downgrade, move that file's settings to the
-# main configuration file, and delete both that file and this one.
-[Service]
-Environment=` + config.DropInVariable + "=true\n"
-
-// versionGuard returns the path of the systemd drop-in that keeps older versions from starting the
-// member. It returns "" if no packaged unit reads the configuration. The name must be one that no
-// administrator would choose, because the commands trust the file and delete it.
-func (f *configFile) versionGuard() string {
-	const unitDir = "/etc/systemd/system"
-	service, packaged := units.ServiceOf(f.path)
-	if !packaged || !vfs.Exists(unitDir) {
-		return ""
-	}
-	return filepath.Join(unitDir, service.Name()+".service.d", "needs-kvd-1.12.conf")
 }
 
 // makeDir durably creates a directory that every user can list, unless it exists.

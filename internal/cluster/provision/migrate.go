@@ -202,9 +202,6 @@ func (m *migration) restart(ctx context.Context, path string) (done bool, err er
 		m.Printf("Restart the member now, and run this command once more.")
 		return false, nil
 	}
-	if err := systemctl(ctx, "daemon-reload"); err != nil { // The unit has a new drop-in; see versionGuard.
-		return false, err
-	}
 	if err := m.awaitRestartLock(ctx); err != nil {
 		return false, withRepeatHint(err)
 	}
