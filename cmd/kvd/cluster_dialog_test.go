@@ -59,8 +59,7 @@ func TestSettingUpThreeHostsPromptsOnce(t *testing.T) {
 	wantExit(t, three.operatorCommand(t, "reset", "--yes"), 78, "kvctl member remove ")
 }
 
-// Scripts add the retention option to each host themselves, so it must not be in the file already.
-func TestCompactionIsEnabledOnlyOnRequest(t *testing.T) {
+func TestCompactionIsEnabledOnlyOnRequestAndThenInherited(t *testing.T) {
 	t.Parallel()
 	one, two := newServiceHost(t, "one"), newTestHost(t, "two")
 	wantExit(t, one.operatorCommand(t, "create"), 0, "Old revisions are kept")
@@ -74,16 +73,13 @@ func TestCompactionIsEnabledOnlyOnRequest(t *testing.T) {
 	one.addConfig(t, provision.RetentionOption+" = \"5m\"\n")
 	one.service(t, "restart")
 	two.mustRunCluster(t, startManually, "join", one.token(t))
-	if text := two.configText(t); strings.Contains(text, provision.RetentionOption) {
+	if text := two.configText(t); !strings.Contains(text, provision.RetentionOption+` = "5m"`) {
 		t.Errorf("two has\n%s", text)
 	}
 
 	told := newTestHost(t, "told")
 	wantExit(t, told.clusterCommand(t, "create", "--"+provision.RetentionOption+"=long"), 78, "such as 1h")
 	told.mustRunCluster(t, provision.RetentionOption+` = "5m"`, "create", "--"+provision.RetentionOption+"=5m")
-	if !told.has(filepath.Join(pki.TLSDirectory, pki.SharedFile))() {
-		t.Error("joining hosts do not inherit the setting")
-	}
 }
 
 func TestResetUndoesCreateAndDeletesNothing(t *testing.T) {

@@ -27,7 +27,6 @@ import (
 	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/datadir"
-	"kvd/internal/storage/vfs"
 	"kvd/internal/systemd"
 	"kvd/internal/transport/listen"
 )
@@ -295,8 +294,7 @@ func (c caCluster) Move(ctx context.Context, id member.ID, urls []string) error 
 // sharedSettings returns the options that a joining host copies from this member, keyed by name.
 func sharedSettings(c *config.Config) map[string]string {
 	shared := map[string]string{}
-	isShared := vfs.Exists(filepath.Join(c.Member.DataDir, pki.TLSDirectory, pki.SharedFile))
-	if isShared && c.Given("auto-compaction-retention") {
+	if c.Given("auto-compaction-retention") {
 		shared["auto-compaction-mode"] = c.Compaction.Mode
 		shared["auto-compaction-retention"] = c.Compaction.Retention
 	}

@@ -27,10 +27,6 @@ const (
 	ClientFile    = "client.crt"
 	MembersCAFile = "members.crt"
 	ClientsCAFile = "clients.crt"
-	// SharedFile is a marker file. If it exists, joining hosts copy this member's auto-compaction
-	// settings. They do not copy them by default, because a script that adds those settings on
-	// every host would then duplicate them.
-	SharedFile = "shared-settings"
 )
 
 // certificatesPath is the endpoint on the peer port where signers read and replace a member's

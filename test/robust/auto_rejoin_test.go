@@ -102,7 +102,6 @@ func TestAWipedHostRejoinsWithTheBuiltInCA(t *testing.T) {
 	id := two.voterID("one", old)
 	one.WaitReady()
 	testkit.Contains(t, one.MustKvctl("get", "k", "--consistency=s"), "survives")
-	testkit.Value(os.Stat(one.DataFile("tls/shared-settings")))(t)
 	testkit.Contains(t, one.certificateSubject(), id)
 	if now := two.voterID("three", ""); now != other {
 		t.Errorf("member %s was replaced with %s", other, now)

@@ -88,9 +88,6 @@ func (h *Host) Removes(id member.ID) bool {
 // recordFile is the name of the file that stores a record.
 const recordFile = "member.json"
 
-// sharedFile is the path of pki.SharedFile in the data directory. A replacement recreates it.
-const sharedFile = pki.TLSDirectory + "/" + pki.SharedFile
-
 // record is what a running member stores outside its data directory.
 type record struct {
 	Name       string                `json:"name"`
@@ -99,9 +96,8 @@ type record struct {
 	PeerURLs   []string              `json:"peer-urls"` // as registered in the cluster
 	Peers      []bootstrap.Seed      `json:"peers"`
 	Credential *pki.RejoinCredential `json:"credential,omitempty"`
-	Shares     bool                  `json:"shared-settings,omitempty"` // sharedFile exists
 
-	// kvd up to 1.11 does not store the following fields.
+	// A stored record may lack these fields until the member has run again.
 	Member member.ID `json:"member,omitempty"`
 	Since  time.Time `json:"since,omitzero"` // when Member first ran on this host
 }

@@ -48,18 +48,10 @@ func (r *Recovery) install(certificates *pki.Certificates, next record) error {
 	if certificates == nil {
 		return errors.New("the signer sent none")
 	}
-	err := withDir(r.Member.DataDir, func(dir datadir.Dir) error {
-		if r.shares {
-			if err := dir.Write(sharedFile, nil); err != nil {
-				return err
-			}
-		}
-		return certificatesIn(dir).Write(certificates)
-	})
+	err := withDir(r.Member.DataDir, func(dir datadir.Dir) error { return certificatesIn(dir).Write(certificates) })
 	if err != nil {
 		return err
 	}
-	next.Shares = r.shares
 	next.Credential, err = r.credential(nil)
 	if err == nil {
 		err = writeJSON(r.Dir, recordFile, next)

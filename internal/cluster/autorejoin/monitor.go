@@ -4,14 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"path/filepath"
 	"reflect"
 	"slices"
 	"time"
 
 	"kvd/internal/base/clock"
 	"kvd/internal/doctor/notice"
-	"kvd/internal/storage/vfs"
 )
 
 const (
@@ -95,7 +93,6 @@ func (m *monitor) store(state Peer) (d decision) {
 	next.Since = m.since
 	var err error
 	if m.BuiltinCA {
-		next.Shares = vfs.Exists(filepath.Join(m.Member.DataDir, sharedFile))
 		next.Credential, err = m.credential(m.current.Credential)
 		if err != nil { // The data directory may just have been wiped, so keep the stored record.
 			m.Logger.Debug("auto-rejoin: failed to read this member's certificates", "error", err)

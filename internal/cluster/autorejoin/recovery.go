@@ -42,7 +42,6 @@ type Recovery struct {
 	self     Self
 	progress progress
 	damage   string // why the data cannot be used, if that is known
-	shares   bool   // see record.Shares
 	hadWAL   bool
 	instance string // see Self.Instance
 
@@ -142,7 +141,6 @@ func (r *Recovery) inspect(ctx context.Context) error {
 	r.self.Intent = r.progress.Intent
 	r.state = r.self.state()
 	r.client.logger = r.Logger
-	r.shares = known.Shares
 	if r.BuiltinCA {
 		r.client.credential, _ = r.credential(known.Credential) // The certificates may be lost with the data.
 	}

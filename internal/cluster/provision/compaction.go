@@ -8,7 +8,6 @@ import (
 
 	"kvd/internal/base/bounded"
 	"kvd/internal/config"
-	"kvd/internal/pki"
 )
 
 const (
@@ -59,10 +58,4 @@ func (j *join) inheritCompaction(shared map[string]string) (inherited []config.S
 	inherited = append(inherited, config.Setting{Name: RetentionOption, Value: shared[RetentionOption]})
 	j.config.planned = append(j.config.planned, inherited...)
 	return inherited
-}
-
-// shareCompaction writes the marker file that makes this member pass its auto-compaction settings
-// to hosts that join through it.
-func (d *dataDirectory) shareCompaction() error {
-	return d.writeTLS(pki.SharedFile, []byte("Hosts that join inherit this member's "+RetentionOption+" and "+modeOption+".\n"))
 }

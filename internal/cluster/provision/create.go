@@ -199,11 +199,6 @@ func (c creation) install(ctx context.Context, first bool) error {
 	if err := c.createCA(); err != nil {
 		return err
 	}
-	if c.options.Retention != "" || first && c.config.Given(RetentionOption) {
-		if err := c.data.shareCompaction(); err != nil {
-			return err
-		}
-	}
 	addsRetention := c.options.Retention != "" && !c.config.Given(RetentionOption)
 	if addsRetention && !first && c.member.isRunning() {
 		c.Printf("Auto-compaction takes effect, and is passed to joining hosts, after the member's next restart.")

@@ -76,7 +76,6 @@ func (c creation) remainingSteps(ctx context.Context) (remaining steps) {
 	o := c.options
 	remaining.add(!c.data.has(pki.KeysFile), "create the cluster's CA")
 	remaining.add(!c.hasCertificates(), "issue this member's certificates")
-	remaining.add(o.Retention != "" && !c.data.has(pki.TLSDirectory, pki.SharedFile), "pass "+RetentionOption+" to hosts that join")
 	remaining = append(remaining, c.startSteps(ctx)...)
 	hasAuth, isSigned := false, false
 	if c.member.isRunning() {

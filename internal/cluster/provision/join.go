@@ -267,13 +267,7 @@ func (j *join) install(ctx context.Context, response *pki.JoinResponse) error {
 	if err := j.adoptBackup(ctx, response); err != nil {
 		return err
 	}
-	inherited := j.inheritCompaction(response.Settings)
-	if inherited != nil {
-		if err := j.data.shareCompaction(); err != nil {
-			return err
-		}
-	}
-	inherited = append(inherited, j.inheritSelfHealing(response.Settings)...)
+	inherited := slices.Concat(j.inheritCompaction(response.Settings), j.inheritSelfHealing(response.Settings))
 	if !j.options.Ask || j.reset != nil {
 		j.showChanges()
 	} else if inherited != nil {
