@@ -40,9 +40,7 @@ type certificateMetrics struct {
 	parentExpiry           time.Time
 	servedExpiry           time.Time           // of the chain on the client ports
 	caExpiry               time.Time           // of the CA that the peer port trusts
-	issued                 []issuedCertificate // those that need attention; kvd 1.13 and earlier report only clientUser
-	clientUser             string              // the user of the issued client certificate that expires first
-	clientExpiry           time.Time           // when that certificate expires
+	issued                 []issuedCertificate // those that need attention
 	reportsUses            bool                // the member reports the client certificates in use
 	useCount               int
 	uses                   []certificateUse // those that expire first
@@ -71,9 +69,6 @@ func (m *certificateMetrics) addCertificateSample(s sample) {
 		m.rotationStart = timeOf(s.value)
 	case "kvd_authority_parent_expiry_timestamp_seconds":
 		m.parentExpiry = timeOf(s.value)
-	case "kvd_authority_client_certificate_expiry_timestamp_seconds":
-		m.clientUser = s.labels["user"]
-		m.clientExpiry = timeOf(s.value)
 	case "kvd_authority_client_certificate_attention_expiry_timestamp_seconds":
 		m.issued = append(m.issued,
 			issuedCertificate{s.labels["user"], s.labels["serial"], clientcert.Condition(s.labels["condition"]), timeOf(s.value)})

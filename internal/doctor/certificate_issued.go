@@ -24,13 +24,6 @@ func (e *examination) checkIssued(r *report) int {
 		all = append(all, m.metrics.issued...)
 		isTruncated = isTruncated || len(m.metrics.issued) >= clientcert.MaxReported
 	}
-	for _, m := range e.Signers() {
-		first := issuedCertificate{user: m.metrics.clientUser, condition: clientcert.Expiring, notAfter: m.metrics.clientExpiry}
-		isFirst := func(c issuedCertificate) bool { return c.user == first.user && c.notAfter.Equal(first.notAfter) }
-		if !first.notAfter.IsZero() && !slices.ContainsFunc(all, isFirst) {
-			all = append(all, first)
-		}
-	}
 	slices.SortFunc(all, func(a, b issuedCertificate) int {
 		return cmp.Or(a.notAfter.Compare(b.notAfter), cmp.Compare(a.user, b.user), cmp.Compare(a.serial, b.serial))
 	})
@@ -49,10 +42,7 @@ func (e *examination) reportIssued(r *report, c issuedCertificate) {
 	subject := "a client certificate of user " + c.user
 	expires := " expires in " + Remaining(c.notAfter, e.At)
 	reissue := "run `kvctl client-certificate USER` on a signer, and deploy the new certificate to the application"
-	var orRevoke string
-	if c.serial != "" {
-		orRevoke = fmt.Sprintf(". If its key is no longer in use, run `kvctl cluster revoke %.12s`", c.serial)
-	}
+	orRevoke := fmt.Sprintf(". If its key is no longer in use, run `kvctl cluster revoke %.12s`", c.serial)
 	switch c.condition {
 	case clientcert.NoUser:
 		r.add(Warning, subject+expires+", but that user does not exist",

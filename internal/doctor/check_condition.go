@@ -56,7 +56,7 @@ func (e *examination) checkDisks(r *report) {
 			case symptom.WALSlow, symptom.DatabaseSlow:
 				severity = Warning
 				remedy = inspectDisk + ". Use faster disks, or put wal-dir on a dedicated disk"
-			case symptom.ResignedHungDisk, symptom.ResignedSlowDisk:
+			case symptom.ResignedHungDisk:
 				severity = Warning
 				remedy = inspectDisk + ". This finding clears five minutes after the event"
 			default:
@@ -76,7 +76,7 @@ func (e *examination) checkDisks(r *report) {
 // whose WAL is not slow reports connections to all members that are up. It never names a tie-breaker.
 func (c *Cluster) adviseMoveLeader() string {
 	candidates := c.filter(func(m *Member) bool {
-		// kvd up to 1.12 does not report its priority, and etcd has none.
+		// etcd has no leader priority.
 		mayBeTieBreaker := m.metrics == nil || m.isKvd() && m.metrics.priority == 0
 		return m.isWriter() && !m.Symptoms().Has(symptom.WALSlow, symptom.WALOutlier) && !mayBeTieBreaker
 	})

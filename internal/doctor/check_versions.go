@@ -1,10 +1,7 @@
 package doctor
 
 import (
-	"context"
-	"encoding/json"
 	"fmt"
-	"io"
 	"slices"
 	"strings"
 
@@ -78,31 +75,6 @@ func (e *examination) checkHeldVersion(r *report) {
 	if version != "" {
 		r.add(Note, "the cluster version is held at "+version+", so that the members can return to etcd "+version,
 			"when you no longer need that rollback, run `kvctl cluster raise-version`")
-	}
-}
-
-// fetchCheckOutputs adds the output of each failed check that blocks a restart. The metrics lack it, and
-// only a local socket serves it.
-func (c *Cluster) fetchCheckOutputs(ctx context.Context, client *Client) {
-	waiting := c.filter((*Member).awaitsCheck)
-	if len(waiting) == 0 {
-		return
-	}
-	ctx, cancel := context.WithTimeout(ctx, client.Timeout)
-	defer cancel()
-	response, err := client.Get(ctx, client.Endpoints[0], "/kvd/cluster/restart")
-	if err != nil {
-		return
-	}
-	defer response.Body.Close()
-	var states []rolling.Member
-	if json.NewDecoder(io.LimitReader(response.Body, maxResponseBytes)).Decode(&states) != nil {
-		return
-	}
-	for _, m := range waiting {
-		if at := slices.IndexFunc(states, func(s rolling.Member) bool { return s.ID == m.GetID() }); at >= 0 {
-			m.metrics.restart.Output = states[at].Wait.Output
-		}
 	}
 }
 

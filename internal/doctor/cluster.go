@@ -152,8 +152,8 @@ func (c *Cluster) diverged() (ahead, behind *Member, found bool) {
 	return nil, nil, false
 }
 
-// Products describes the versions that the members run: "kvd 1.4.0" if all run the same one, and
-// otherwise a list such as "etcd 3.7.5: c; kvd 1.4.0: a b".
+// Products describes the versions that the members run: "kvd 2.0.0" if all run the same one, and
+// otherwise a list such as "etcd 3.7.5: c; kvd 2.0.0: a b".
 func (c *Cluster) Products() string {
 	namesByProduct := map[string][]string{}
 	for _, m := range c.up() {

@@ -146,9 +146,9 @@ func TestEachProblemIsFoundWithItsRemedy(t *testing.T) {
 		{"a restart has failed its check", 3, func(e *examination) {
 			e.Members[0].metrics.restart = rolling.Wait{Reason: rolling.ForCheck, Detail: "a configuration"}
 		}, Warning, "restarts", "waiting for a configuration", "kvd config check --unit"},
-		{"an older member has failed its check", 3, func(e *examination) {
+		{"the next start would fail", 3, func(e *examination) {
 			const output = "warning: a\nfault: kvd.toml:1:1: backup: invalid value \"a; \\\"b\": s3://key:secret@host is bad; fix it\nfault: c"
-			e.Members[0].metrics.restart = rolling.Wait{Reason: rolling.ForCheck, Output: output}
+			e.Members[0].Status.Errors = []string{symptom.FailedCheck(output).StatusError()}
 		}, Problem, "restarts", "check fails: kvd.toml:1:1: backup: invalid value …: … is bad", "before you restart"},
 		{"one member", 1, func(*examination) {}, Warning, "quorum", "only one voter", "member add"},
 		{"an even number", 4, func(*examination) {}, Warning, "quorum", "4 voters tolerate no more failures than 3", "odd"},
@@ -239,8 +239,7 @@ func TestEachProblemIsFoundWithItsRemedy(t *testing.T) {
 		{"the signer is down", 3, func(e *examination) { e.builtinCA(3).down(2, errors.New("x")) }, Warning, "authority", "could not check m3", "start"},
 		{"one signer", 3, func(e *examination) { e.builtinCA(2) }, Note, "authority", "only m2", "back up"},
 		{"a program's certificate", 3, func(e *examination) {
-			m := e.builtinCA(1, 2).Members[1].metrics
-			m.clientUser, m.clientExpiry = "app", examined.Add(20*day)
+			e.builtinCA(1, 2).Members[1].metrics.issued = []issuedCertificate{{"app", "0123456789abcdef", "expiring", examined.Add(20 * day)}}
 		}, Warning, "certificates", "of user app expires in 20 days", "kvctl client-certificate"},
 		{"an overdue renewal", 3, func(e *examination) {
 			e.builtinCA(1, 2).Members[1].metrics.issued = []issuedCertificate{{"app", "0123456789abcdef", "overdue", examined.Add(100 * day)}}

@@ -7,7 +7,6 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/doctor/notice"
 	"kvd/internal/doctor/symptom"
 )
@@ -68,7 +67,7 @@ func reportsLeading(s *pb.StatusResponse) bool {
 	return s.GetLeader() != 0 && s.GetLeader() == s.GetHeader().GetMemberId()
 }
 
-// Product returns the member's product and version, such as "kvd 1.4.0" or "etcd 3.7.5". If the
+// Product returns the member's product and version, such as "kvd 2.0.0" or "etcd 3.7.5". If the
 // member's metrics are unavailable, it returns only the API version.
 func (m *Member) Product() string {
 	switch {
@@ -120,16 +119,7 @@ func (m *Member) Symptoms() (all symptom.List) {
 			all = append(all, s)
 		}
 	}
-	if m.awaitsCheck() && !all.Has(symptom.CheckFailed) {
-		all = append(all, symptom.FailedCheck(m.metrics.restart.Output))
-	}
 	return all
-}
-
-// awaitsCheck reports whether a failed configuration check blocks the member's pending restart. That is
-// the only way in which a member up to 1.12.0 reports such a check.
-func (m *Member) awaitsCheck() bool {
-	return m.Up() && m.metrics != nil && m.metrics.restart.Reason == rolling.ForCheck
 }
 
 // symptom returns the member's symptom of the given kind.

@@ -13,7 +13,6 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
-	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
 
 	"kvd/internal/base/clock"
@@ -42,7 +41,7 @@ var errNotJoined = errors.New("the member is up, but has not joined its cluster 
 	"on its host, check its log (journalctl -u kvd), and run \"sudo kvctl doctor\" without --endpoints, " +
 	"which uses the local socket and names the missing members")
 
-// healthTimeout limits each attempt to find out why no member list has arrived.
+// healthTimeout limits the attempt to find out why no member list has arrived.
 const healthTimeout = 2 * time.Second
 
 // Survey fetches the member list, and then queries every member at each advertised or configured
@@ -74,7 +73,7 @@ func survey(ctx context.Context, c *Client, sources []string) (*Cluster, []endpo
 	listCtx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
 	list, err := client.MemberList(listCtx, clientv3.WithSerializable()) // works without a leader
-	if errors.Is(err, context.DeadlineExceeded) && (c.anyIsStarting(ctx, sources) || isNotServing(ctx, client)) {
+	if errors.Is(err, context.DeadlineExceeded) && c.anyIsStarting(ctx, sources) {
 		return nil, nil, errNotJoined
 	}
 	if err != nil {
@@ -106,7 +105,6 @@ func survey(ctx context.Context, c *Client, sources []string) (*Cluster, []endpo
 		}
 	}
 	cluster.probe(ctx, c, client, clients)
-	cluster.fetchCheckOutputs(ctx, c)
 	cluster.markObscured()
 	cluster.At = time.Now()
 	return cluster, results, nil
@@ -126,15 +124,6 @@ func (c *Client) anyIsStarting(ctx context.Context, endpoints []string) bool {
 	}
 	queries.Wait()
 	return slices.Contains(starting, true)
-}
-
-// isNotServing reports whether the health service responds with NOT_SERVING. It is the only service
-// that kvd 1.12.0 offers on the network before it first joins.
-func isNotServing(ctx context.Context, client *clientv3.Client) bool {
-	ctx, cancel := context.WithTimeout(ctx, healthTimeout)
-	defer cancel()
-	r, err := healthpb.NewHealthClient(client.ActiveConnection()).Check(ctx, &healthpb.HealthCheckRequest{}, grpc.WaitForReady(true))
-	return err == nil && r.Status == healthpb.HealthCheckResponse_NOT_SERVING
 }
 
 // probe collects what the first responses do not show: whether each member applies new log entries,

@@ -60,7 +60,6 @@ func NewMetrics(registry prometheus.Registerer) *Metrics {
 	latency := metric.Doubling(0.001, 14)
 	resignations := f.Counters("kvd_leader_resignations_total",
 		"Number of times this member gave up leadership because it was degrading the cluster, by reason.", "reason")
-	resignations.WithLabelValues("slow-disk") // This series is always 0. It remains because it was released.
 	for _, reason := range []ResignReason{ResignHungDisk, ResignApplyStalled, ResignCommitStalled} {
 		resignations.WithLabelValues(string(reason))
 	}

@@ -41,7 +41,6 @@ const (
 	// The member gave up leadership within the last five minutes, for the reason in the name.
 	ResignedCommitStalled Kind = "resigned-commit-stalled"
 	ResignedHungDisk      Kind = "resigned-hung-disk"
-	ResignedSlowDisk      Kind = "resigned-slow-disk" // only from kvd up to 1.12.1
 	ResignedApplyStalled  Kind = "resigned-apply-stalled"
 
 	FrequentElections Kind = "frequent-elections"
@@ -69,7 +68,7 @@ func Kinds() []Kind {
 		WALHung, DatabaseHung, ApplyStalled, CommitStalled, NotReceiving, WALOutlier,
 		DiskSpaceLow, InodesLow, PeerUnresolved, CheckFailed, PeerDialsFail, SnapshotsFail, VoterMissing, RestartBlocked,
 		WALSlow, DatabaseSlow, CPUStarved,
-		ResignedCommitStalled, ResignedHungDisk, ResignedSlowDisk, ResignedApplyStalled, FrequentElections,
+		ResignedCommitStalled, ResignedHungDisk, ResignedApplyStalled, FrequentElections,
 		WatchersLag, VolumeUnused, LoopbackOnly, HashesMissing,
 	}
 }
