@@ -286,35 +286,6 @@ func TestAClientThatMonitorsHealthKeepsItsConnection(t *testing.T) {
 	}
 }
 
-// kvctl snapshot save of 1.12.0 does this on a terminal.
-func TestAnIdleToolIsRecalledByItsStatusRequest(t *testing.T) {
-	for _, pause := range []time.Duration{10 * time.Millisecond, 2 * time.Second} {
-		synctest.Test(t, func(t *testing.T) {
-			cluster := serveInMemory(t, isolated(t))
-			client := cluster.client()
-			client.ActiveConnection().Connect()
-			time.Sleep(handshakeDelay + pause)
-			testkit.Value(client.Status(t.Context(), cluster.endpoints[0]))(t)
-			testkit.Must(t, callWith(t.Context(), client.ActiveConnection(), rpc.Snapshot, &pb.SnapshotRequest{}))
-		})
-	}
-}
-
-func TestAnIdleApplicationIsRecalledOnlyOnce(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		cluster := serveInMemory(t, isolated(t))
-		cluster.client().ActiveConnection().Connect()
-		const polls = 10
-		for range polls {
-			time.Sleep(time.Second)
-			testkit.Must(t, cluster.call(t.Context(), rpc.Status, &pb.StatusRequest{}))
-		}
-		if n := cluster.listeners[0].accepted.Load() - polls; n != 3 {
-			t.Errorf("the application has connected %d times", n)
-		}
-	})
-}
-
 func TestAProxyIsServedBesideItsWritesInRecoveryMode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		proxy := rpc.NewClient(rpc.ClientOptions{Authority: "m", Dial: serveInMemory(t, isolated(t)).listeners[0].DialContext})

@@ -27,8 +27,6 @@ const (
 	// silenceTime is below the 20 s after which gRPC gives up a connection. Its next one would
 	// arrive after a random pause, and would look like a new client's.
 	silenceTime = 18 * time.Second
-	// recallTime is how long after the dismissal of an idle client its host can recall it.
-	recallTime = 5 * time.Second
 
 	// See holdTime.
 	readHold         = 100 * time.Millisecond
@@ -50,7 +48,6 @@ const (
 type visit struct {
 	conn       *http2.Held
 	host       string
-	isRecalled bool // a client is recalled only once
 	isRejected atomic.Bool
 	steps      int // used only by beginStep
 
@@ -91,13 +88,10 @@ func (g *startGate) holder(conn net.Conn) http2.Holder {
 
 // holdReplacement blocks if a connection replaces a dismissed one. It reports whether it may visit.
 func (g *startGate) holdReplacement(ctx context.Context, v *visit) bool {
-	recall, isReplacement := g.takeReplacement(v.host)
-	if !isReplacement {
+	if !g.takeReplacement(v.host) {
 		return true
 	}
 	select {
-	case <-recall:
-		v.isRecalled = true
 	case <-time.After(silenceTime):
 		g.mu.Lock()
 		defer g.mu.Unlock()
@@ -106,23 +100,18 @@ func (g *startGate) holdReplacement(ctx context.Context, v *visit) bool {
 	case <-g.opened:
 	case <-ctx.Done():
 	}
-	return v.isRecalled
+	return false
 }
 
 // replacements counts the connections that a host's dismissed clients are about to open.
 type replacements struct {
 	count int
 	until time.Time
-
-	// An idle client may be a tool that waits for Status, for which etcd's client opens another
-	// connection. A Status request from the host before recallUntil closes recall.
-	recall      chan struct{}
-	recallUntil time.Time
 }
 
 func (g *startGate) expectReplacementLocked(host string) {
 	now := time.Now()
-	maps.DeleteFunc(g.expected, func(_ string, r replacements) bool { return now.After(r.until) && now.After(r.recallUntil) })
+	maps.DeleteFunc(g.expected, func(_ string, r replacements) bool { return now.After(r.until) })
 	r := g.expected[host]
 	if now.After(r.until) {
 		r.count = 0
@@ -132,26 +121,17 @@ func (g *startGate) expectReplacementLocked(host string) {
 	g.expected[host] = r
 }
 
-func (g *startGate) allowRecallLocked(host string) {
-	r := g.expected[host]
-	if time.Now().After(r.recallUntil) {
-		r.recall = make(chan struct{})
-	}
-	r.recallUntil = time.Now().Add(recallTime)
-	g.expected[host] = r
-}
-
 // takeReplacement reports whether a new connection from a host was expected, and counts it.
-func (g *startGate) takeReplacement(host string) (recall <-chan struct{}, ok bool) {
+func (g *startGate) takeReplacement(host string) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	r := g.expected[host]
 	if r.count == 0 || time.Now().After(r.until) {
-		return nil, false
+		return false
 	}
 	r.count--
 	g.expected[host] = r
-	return r.recall, true
+	return true
 }
 
 func (g *startGate) beginStep(v *visit) {
@@ -173,9 +153,6 @@ func (g *startGate) endVisit(v *visit) {
 		v.conn.Drain()
 	case v.conn.Drain(): // It was idle, or handBack would have drained it.
 		g.expectReplacementLocked(v.host)
-		if !v.isRecalled {
-			g.allowRecallLocked(v.host)
-		}
 	}
 }
 
@@ -199,10 +176,6 @@ func monitorsHealth(ctx context.Context, name string) bool {
 func (g *startGate) noteRequest(ctx context.Context, v *visit, name string, isExempt bool) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if r := g.expected[v.host]; name == rpc.Status && time.Now().Before(r.recallUntil) {
-		close(r.recall)
-		delete(g.expected, v.host)
-	}
 	if isExempt {
 		v.wasServed = true
 		v.isOperator = v.isOperator || isAdministrative(name) || monitorsHealth(ctx, name)
