@@ -73,7 +73,7 @@ func (s *session) targetEndpoints(cmd *cobra.Command) ([]string, error) {
 // clientURLs returns the URLs to give to clients. It needs the local socket, and works without quorum.
 func (s *session) clientURLs() ([]string, error) {
 	members, err := s.listMembers("", clientv3.WithSerializable())
-	states, _ := rolling.Client{Call: s.callCoordinator}.Members(context.Background()) // Without the roles, no member is left out.
+	states, _ := rolling.Client{Call: s.callLocalAPI}.Members(context.Background()) // Without the roles, no member is left out.
 	return apiclient.ClientURLs(members, states), err
 }
 

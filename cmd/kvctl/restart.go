@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"errors"
 	"os"
 	"os/signal"
 	"syscall"
@@ -131,15 +130,5 @@ func (s *session) coordinator() (rolling.Client, error) {
 			"or specify the socket of an instance (--endpoints=unix:///run/kvd-NAME/kvd.sock)")
 	}
 	s.Timeout = max(s.Timeout, coordinatorTimeout)
-	return rolling.Client{Call: s.callCoordinator}, nil
-}
-
-// callCoordinator is like callLocalAPI, but explains why a member has no restart coordinator.
-func (s *session) callCoordinator(method, path string, request, response any) error {
-	err := s.callLocalAPI(method, path, request, response)
-	if errors.Is(err, errNoLocalEndpoint) {
-		return cli.Failf(cli.ExitBadConnection,
-			"the local member runs a kvd version before 1.8, which does not coordinate restarts; restart it once with systemctl")
-	}
-	return err
+	return rolling.Client{Call: s.callLocalAPI}, nil
 }

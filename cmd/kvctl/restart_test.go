@@ -19,7 +19,6 @@ func TestRestartCommandsReportTheResultInTheExitCode(t *testing.T) {
 		{"member may-stop", 200, `{"name":"a","granted":true,"note":"only voter"}`, 0, "Warning: only voter", "POST"},
 		{"member may-stop", 200, `{"name":"a","wait":{"reason":"lock","detail":"the lock"}}`, cli.ExitError, "waiting for the lock", "POST"},
 		{"member may-stop --release", 200, "null", 0, "no longer has permission", "DELETE /kvd/cluster/may-stop"},
-		{"member may-stop", 404, "", cli.ExitBadConnection, "before 1.8", "POST"},
 		{"member may-stop", 0, "", cli.ExitBadConnection, "contact the local member", ""},
 		{"member may-stop --endpoints=127.0.0.1:1", 200, `{"granted":true}`, cli.ExitBadArgs, "local socket", ""},
 		{"cluster restart", 200, `[{"id":1,"name":"a","process":"p"}]`, cli.ExitError, "a does not run as a systemd service", "GET /kvd/cluster/restart"},

@@ -244,7 +244,7 @@ func TestARecoveredMemberStopsLookingForItsFormerMembers(t *testing.T) {
 	}
 	wantFormer(2)
 	record := testkit.Value(h.paths(t, 2).ReadRecovery())(t)
-	record.Seen = record.Seen.AddDate(-1, 0, 0) // Time alone is no reason to stop.
+	record.Time = record.Time.AddDate(-1, 0, 0) // Time alone is no reason to stop.
 	testkit.Must(t, h.paths(t, 2).WriteRecovery(record))
 	forced := h.start(t, 2)[0]
 	h.wipe(t, 0)
@@ -258,7 +258,7 @@ func TestARecoveredMemberStopsLookingForItsFormerMembers(t *testing.T) {
 	h.wipe(t, 1)
 	h.run(t, 1, "--initial-cluster=m1="+h.urls[1]).ready(t)
 	wantFormer(0)
-	if testkit.Value(h.paths(t, 2).ReadRecovery())(t).Seen.IsZero() {
+	if testkit.Value(h.paths(t, 2).ReadRecovery())(t).Time.IsZero() {
 		t.Error("the record was deleted, so the member would trust the successors of its former members")
 	}
 }

@@ -12,18 +12,18 @@ import (
 // A healthReport describes a member's disk and replication state to another member. It is sent in
 // the RejectHint field of heartbeats and heartbeat responses. The field is free there, because raft
 // reads it only in the rejection of an append. A report is therefore as fresh as the heartbeat.
-// etcd and older versions of kvd ignore the field and send zero.
+// etcd ignores the field and sends zero.
 //
 // A follower reports on itself. The leader reports the highest latency among the voters other than
-// the recipient. Bits 0 to 4 are the flags below, bit 5 is reserved because kvd 1.11 uses it, bits 6 and 7 are the
-// state of the sender's WAL, and the remaining bits are the WAL latency in microseconds.
+// the recipient. Bits 0 to 5 are for the flags below, bits 6 and 7 are the state of the sender's WAL, and the
+// remaining bits are the WAL latency in microseconds.
 type healthReport uint64
 
 const (
 	reportKnown    healthReport = 1 << iota // set in every report
 	reportStalled                           // the member is installing a snapshot, or its applier or database is stuck
 	reportResigned                          // the member resigned within resignedFor
-	_                                       // reserved, because kvd 1.11 assigns a meaning to it
+	_                                       // unused
 	reportBehind                            // from the leader: the recipient has not acknowledged all committed entries
 
 	reportFlagBits = 8
@@ -31,7 +31,7 @@ const (
 
 // The states of a WAL.
 const (
-	walUnreported healthReport = iota << 6 // the sender runs etcd or an older kvd
+	walUnreported healthReport = iota << 6 // the sender runs etcd
 	walWorking
 	walBlocked // a write has taken an election timeout, so the others learn of a stall before any WAL is hung
 	walHung
@@ -47,13 +47,16 @@ func (r healthReport) has(flag healthReport) bool { return r&flag != 0 }
 
 func (r healthReport) walState() healthReport { return r & walStateMask }
 
+// isBlocked reports whether the sender's WAL is blocked or hung. It is false for etcd, which reports nothing.
+func (r healthReport) isBlocked() bool { return r.walState() == walBlocked || r.walState() == walHung }
+
 func (r healthReport) latency() time.Duration {
 	return time.Duration(min(r>>reportFlagBits, healthReport(time.Hour.Microseconds()))) * time.Microsecond
 }
 
 // A voterSet has one bit for each voter, in the order of their IDs. A follower sends the set of voters that it is
-// not connected to in the LogTerm field of its heartbeat responses, which raft does not read either. etcd and
-// older versions of kvd send zero, and so count as connected unless the other side denies it.
+// not connected to in the LogTerm field of its heartbeat responses, which raft does not read either. etcd
+// sends zero, and so counts as connected unless the other side denies it.
 type voterSet uint64
 
 // peerHealth exchanges health reports with the other members. The loop owns it.
@@ -160,21 +163,12 @@ func (p *peerHealth) of(id uint64) (healthReport, bool) {
 	return r.report, true
 }
 
-// isBlocked reports whether a report shows a WAL that is blocked or hung. An older kvd reports only a
-// latency, which includes the write in progress.
-func (p *peerHealth) isBlocked(r healthReport) bool {
-	if r.walState() == walUnreported {
-		return r.latency() >= p.election
-	}
-	return r.walState() != walWorking
-}
-
 // isQuorumBlocked reports whether this leader knows that no quorum can write, and so that no other
 // leader can be elected. A voter that has not reported recently may be able to write.
 func (p *peerHealth) isQuorumBlocked() bool {
 	writers := 0
 	for _, id := range p.core.Voters() {
-		if report, _ := p.of(id); !p.isBlocked(report) {
+		if report, _ := p.of(id); !report.isBlocked() {
 			writers++
 		}
 	}
@@ -184,8 +178,8 @@ func (p *peerHealth) isQuorumBlocked() bool {
 // isSilent reports whether this member must send neither heartbeats nor responses to them, because its
 // WAL is hung and they could prevent an election.
 //
-// A follower leaves that decision to the leader; see ignores. An older leader would count every response, so it
-// gets one only if it reports a blocked WAL, which it does only while it hears from all other voters.
+// A follower leaves that decision to the leader; see ignores. A leader that runs etcd would count every response,
+// so it gets none.
 func (p *peerHealth) isSilent() bool {
 	switch {
 	case p.own.walState() != walHung:
@@ -194,7 +188,7 @@ func (p *peerHealth) isSilent() bool {
 		return !p.isQuorumBlocked()
 	}
 	leader, _ := p.of(p.core.leader)
-	return leader.walState() == walUnreported && !p.isBlocked(leader)
+	return leader.walState() == walUnreported
 }
 
 // ignores reports whether m is a response of a hung follower that must not count toward this leader's quorum.

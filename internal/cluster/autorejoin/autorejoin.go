@@ -73,11 +73,8 @@ type Peer struct {
 	Connected   []member.ID   `json:"connected,omitempty"` // including the peer itself
 	Corrupt     []member.ID   `json:"corrupt,omitempty"`   // the members with a CORRUPT alarm; 0 is the whole cluster
 	MaxLearners int           `json:"max-learners,omitempty"`
-	Record      survey.Record `json:"vacancy,omitempty"` // kvd up to 1.11 does not send it
-	// Promoting is true if autopilot is about to promote a spare in place of a removed voter. kvd up to
-	// 1.11 sends and reads it in place of Record.
-	Promoting bool   `json:"promoting,omitempty"`
-	LimitNote string `json:"limit-note,omitempty"` // see Cluster.LearnerLimit
+	Record      survey.Record `json:"vacancy,omitempty"`
+	LimitNote   string        `json:"limit-note,omitempty"` // see Cluster.LearnerLimit
 	// Elsewhere is true if the peer did not find the asking process at the URLs that
 	// Self.registeredURLs returns. The asking host may be a copy of the member's host, or may have a
 	// new address.
@@ -90,10 +87,9 @@ func (p Peer) report() member.Report { return member.Report{Cluster: p.Cluster, 
 
 // peerOf returns the response of the running member that has taken a survey.
 func peerOf(c survey.Cluster) Peer {
-	v := c.Vacancy()
 	return Peer{
 		State: Running, Cluster: c.ID, Members: c.Members.Membership(), Confirmed: c.Confirmed, Removed: c.Removed, Corrupt: c.Corrupt,
-		Connected: c.Members.Where(survey.Member.IsUp).IDs(), Record: c.Record, Promoting: v.Phase == survey.Open && v.ForSpare, local: &c,
+		Connected: c.Members.Where(survey.Member.IsUp).IDs(), Record: c.Record, local: &c,
 	}
 }
 
@@ -112,9 +108,6 @@ func (p Peer) survey() survey.Cluster {
 		if slices.Contains(p.Connected, m.ID) {
 			c.Members[i].Presence = survey.Up
 		}
-	}
-	if p.Promoting && p.Record == 0 {
-		c.Record = survey.SpareRecord(c.Members.Voters().IDs())
 	}
 	return c
 }

@@ -261,8 +261,8 @@ func TestVoterYieldsToSpareBeingPromoted(t *testing.T) {
 	p := &o.Peers[0]
 	p.Members, p.MaxLearners = append(p.Members, learner(4, "d")), 2
 	advance(t, &o, actionAdd)
-	p.Promoting = true
+	p.Record = survey.SpareRecord(p.survey().Members.Voters().IDs())
 	expect(t, o, actionWait, "autopilot is promoting a spare")
-	p.Members[2].Learner, p.Promoting = false, false
+	p.Members[2].Learner = false
 	expect(t, o, actionBlocked, "another member has taken this one's place")
 }

@@ -5,7 +5,6 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"net"
 	"net/http"
 	"slices"
@@ -24,9 +23,6 @@ import (
 
 // promotionPollInterval is the delay between checks of whether the local member is still a learner.
 const promotionPollInterval = 50 * time.Millisecond
-
-// errNoEndpoint means that the member does not serve an HTTP endpoint.
-var errNoEndpoint = errors.New("the member does not support this request")
 
 // localMember is a client for the member on this host. It connects through the local socket.
 type localMember struct{ socket string }
@@ -174,9 +170,6 @@ func (m localMember) callEndpoint(ctx context.Context, method, path string, requ
 	status, text, err := apiclient.AskLocal(ctx, m.socket, method, path, request)
 	if err != nil {
 		return err
-	}
-	if status == http.StatusNotFound {
-		return fmt.Errorf("%w: %s", errNoEndpoint, strings.TrimSpace(string(text)))
 	}
 	if status != http.StatusOK {
 		return errors.New(cmp.Or(strings.TrimSpace(string(text)), http.StatusText(status)))

@@ -315,7 +315,7 @@ func (s setup) awaitRestartLock(ctx context.Context) error {
 	for s.member.isRunning() && !slices.Contains([]string{"activating", "failed", "inactive"}, s.service.state(ctx)) {
 		permission, err := s.member.mayStop(ctx)
 		switch {
-		case permission.Granted, errors.Is(err, errNoEndpoint): // Versions before 1.8 have no lock.
+		case permission.Granted:
 			return nil
 		case err != nil:
 			return fmt.Errorf("the member was not restarted, because it could not take the restart lock: %w", err)

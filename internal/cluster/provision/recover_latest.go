@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"os"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -203,17 +202,12 @@ func (r *restoration) checkSourceUnchanged(ctx context.Context) error {
 	if history.Cluster == r.source.Replace.String() { // The first run has discarded that cluster's later writes.
 		return nil
 	}
-	dir := r.data.layout.Paths().Member
-	text, _ := bounded.ReadFile(filepath.Join(dir, restoredRevisionFile))
-	latest := r.source.End(history)
-	_, end := history.Range()
-	restored, err := strconv.ParseInt(string(text), 10, 64)
-	hasAdvanced := latest != restored
-	if err != nil { // kvd up to 1.12 recorded no revision.
-		record, err := os.Stat(filepath.Join(dir, restoredFile))
-		hasAdvanced = err != nil || end.After(record.ModTime())
+	restored, err := bounded.ReadFile(filepath.Join(r.data.layout.Paths().Member, restoredRevisionFile))
+	if err != nil {
+		return fmt.Errorf("the backup may have advanced: %w", err)
 	}
-	if hasAdvanced {
+	if latest := r.source.End(history); strconv.FormatInt(latest, 10) != string(restored) {
+		_, end := history.Range()
 		return fmt.Errorf("the backup has advanced to revision %d (%s)", latest, end.UTC().Format(time.RFC3339))
 	}
 	return nil
@@ -267,8 +261,8 @@ func (r *restoration) newerBackup(ctx context.Context) string {
 	return newer
 }
 
-// revisionOf returns the revision of a running member, or 0 if it does not tell. etcd and kvd up to 1.4
-// reveal it on the peer port only together with a hash.
+// revisionOf returns the revision of a running member, or 0 if it does not tell. etcd
+// reveals it on the peer port only together with a hash.
 func (s setup) revisionOf(ctx context.Context, other survey.Member) int64 {
 	if revision := other.Report.History.Applied.Revision; revision != 0 {
 		return revision

@@ -51,7 +51,7 @@ type Source struct {
 // writes made since.
 const restoredFile = "kvd/restored-from"
 
-// restoredRevisionFile holds Fetched.End. It is a separate file, because kvd up to 1.12 compares all of restoredFile.
+// restoredRevisionFile holds Fetched.End.
 const restoredRevisionFile = "kvd/restored-revision"
 
 func (s Source) record() string { return fmt.Sprintf("%q %q %s\n", s.Name, s.Selection, s.Replace) }

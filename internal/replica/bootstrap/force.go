@@ -125,7 +125,7 @@ func (p Paths) recordRecovery(log *wal.Log, stored *member.Members, former []mem
 	if len(r.Former) == len(former) { // Otherwise, the members of an earlier recovery may still return.
 		r.Time = time.Now()
 	}
-	return p.WriteRecovery(Recovery{Former: r.Former, Time: r.Time, Seen: time.Now()})
+	return p.WriteRecovery(Recovery{Former: r.Former, Time: r.Time})
 }
 
 // finalConfiguration returns the membership at the end of the WAL, as configuration does. An

@@ -37,8 +37,7 @@ const (
 // member keeps looking for them.
 type Recovery struct {
 	Former []member.Member `json:"former-members"`
-	Time   time.Time       `json:"time,omitzero"` // when the first of them was removed; kvd 1.12 omits it
-	Seen   time.Time       `json:"seen"`          // when the last of them was removed; only kvd up to 1.13 reads it
+	Time   time.Time       `json:"time,omitzero"` // when the first of them was removed; a stored record may lack it
 	// With the built-in CA, these are the member's peer certificate chain and its trusted CAs at the
 	// time of the recovery. The former members accept no certificate from a new CA.
 	Certificate [][]byte `json:"certificate,omitempty"`
