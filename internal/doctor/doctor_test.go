@@ -391,7 +391,7 @@ func TestAHeldClusterVersionIsNoted(t *testing.T) {
 	}{{"3.5", 3, true}, {"3.6", 3, true}, {"3.5", 2, false}, {"3.7", 3, false}} {
 		e := healthyExamination(3)
 		for i, m := range e.Members {
-			read, err := readMetrics(strings.NewReader(`etcd_cluster_version{cluster_version="` + c.version + `"} 1`))
+			read, err := readMetrics(strings.NewReader(`etcd_cluster_version{cluster_version="` + c.version + `"} 1` + "\n"))
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -1,15 +1,19 @@
 package doctor
 
 import (
-	"bufio"
+	"cmp"
 	"context"
 	"fmt"
 	"io"
+	"maps"
 	"math"
 	"net/http"
+	"slices"
 	"strconv"
-	"strings"
 	"time"
+
+	"github.com/prometheus/common/expfmt"
+	"github.com/prometheus/common/model"
 
 	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/doctor/symptom"
@@ -78,14 +82,12 @@ func (c *Client) HasBuiltinCA(ctx context.Context) bool {
 }
 
 func readMetrics(page io.Reader) (*metrics, error) {
+	samples, err := parseSamples(io.LimitReader(page, maxResponseBytes))
+	if err != nil {
+		return nil, fmt.Errorf("parse the metrics: %w", err)
+	}
 	m := &metrics{peers: map[uint64]bool{}, settings: map[string]string{}}
-	lines := bufio.NewScanner(io.LimitReader(page, maxResponseBytes))
-	lines.Buffer(nil, maxResponseBytes)
-	for lines.Scan() {
-		s, ok := parseSample(lines.Text())
-		if !ok {
-			continue
-		}
+	for _, s := range samples {
 		switch s.name {
 		case "etcd_server_id":
 			// an error yields 0, which matches no member
@@ -122,40 +124,31 @@ func readMetrics(page io.Reader) (*metrics, error) {
 			m.backups = addBackupSample(m.backups, s)
 		}
 	}
-	return m, lines.Err()
+	return m, nil
 }
 
-// sample is one line of the Prometheus text format. It is parsed here so that kvctl does not link
-// the Prometheus libraries.
+// sample is one series of a metric, with its value.
 type sample struct {
 	name   string
 	labels map[string]string
 	value  float64
 }
 
-func parseSample(line string) (s sample, ok bool) {
-	end := strings.IndexAny(line, "{ ")
-	if end <= 0 || line[0] == '#' {
-		return s, false
-	}
-	s.name = line[:end]
-	line = line[end:]
-	if line[0] == '{' {
-		s.labels = map[string]string{}
-		for line = line[1:]; !strings.HasPrefix(line, "}"); line = strings.TrimPrefix(line, ",") {
-			name, rest, _ := strings.Cut(line, "=")
-			quoted, err := strconv.QuotedPrefix(rest)
-			if err != nil {
-				return s, false
+// parseSamples reads a page in the Prometheus text format. The samples of one metric keep their order.
+func parseSamples(page io.Reader) ([]sample, error) {
+	parser := expfmt.NewTextParser(model.UTF8Validation)
+	families, err := parser.TextToMetricFamilies(page)
+	var samples []sample
+	for _, name := range slices.Sorted(maps.Keys(families)) {
+		for _, m := range families[name].GetMetric() {
+			s := sample{name, map[string]string{}, cmp.Or(m.GetGauge().GetValue(), m.GetCounter().GetValue(), m.GetUntyped().GetValue())}
+			for _, label := range m.GetLabel() {
+				s.labels[label.GetName()] = label.GetValue()
 			}
-			s.labels[name], _ = strconv.Unquote(quoted) // QuotedPrefix has validated it
-			line = rest[len(quoted):]
+			samples = append(samples, s)
 		}
-		line = line[1:]
 	}
-	value, err := strconv.ParseFloat(strings.TrimSpace(line), 64)
-	s.value = value
-	return s, err == nil
+	return samples, err
 }
 
 // timeOf converts a metric value in Unix seconds to a time. It returns the zero time for 0.

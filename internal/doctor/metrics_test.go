@@ -26,10 +26,10 @@ func TestClockOffsetExcludesTheResponseLatency(t *testing.T) {
 	}
 }
 
-func TestMalformedMetricLinesAreSkipped(t *testing.T) {
-	for _, line := range []string{"", "# HELP a b", "a", "a{", `a{b="c`, `a{b=c} 1`, `a{b="c"}`, `a{b="c"} x`, " 1", "<html>"} {
-		if s, ok := parseSample(line); ok {
-			t.Errorf("%q is read as %+v", line, s)
+func TestAMalformedPageOfMetricsIsRejected(t *testing.T) {
+	for _, line := range []string{"a{", `a{b="c`, `a{b=c} 1`, `a{b="c"} x`, "<html>"} {
+		if m, err := readMetrics(strings.NewReader("kvd_starting 1\n" + line + "\n")); err == nil {
+			t.Errorf("a page with the line %q is read as %+v", line, m)
 		}
 	}
 }

@@ -34,7 +34,7 @@ func TestNotifierMessages(t *testing.T) {
 	conn, path := listenDatagrams(t)
 	t.Setenv("NOTIFY_SOCKET", path)
 	n := NewNotifier()
-	if n.socket != path {
+	if !n.Supervised() {
 		t.Fatal("the socket was not seen")
 	}
 	for _, c := range []struct {

@@ -12,6 +12,7 @@ import (
 	"unicode/utf8"
 
 	"golang.org/x/sys/unix"
+	"golang.org/x/term"
 )
 
 const defaultWidth = 80
@@ -19,11 +20,7 @@ const defaultWidth = 80
 // IsTerminal reports whether stream is a terminal.
 func IsTerminal(stream any) bool {
 	f, ok := stream.(*os.File)
-	if !ok {
-		return false
-	}
-	_, err := unix.IoctlGetTermios(int(f.Fd()), unix.TCGETS)
-	return err == nil
+	return ok && term.IsTerminal(int(f.Fd()))
 }
 
 // Peek returns a reader of the next bytes of a file, pipe or socket, which stay available to other processes. It ends
@@ -60,22 +57,21 @@ func (p peeker) Read(b []byte) (int, error) {
 
 // Width returns the number of columns of a terminal, or 80 if it is unknown.
 func Width(w io.Writer) int {
-	if f, ok := w.(*os.File); ok {
-		if size, err := unix.IoctlGetWinsize(int(f.Fd()), unix.TIOCGWINSZ); err == nil && size.Col > 0 {
-			return int(size.Col)
-		}
-	}
-	return defaultWidth
+	width, _ := sizeOf(w)
+	return cmp.Or(width, defaultWidth)
 }
 
 // Height returns the number of lines of a terminal, or 0 if it is unknown.
 func Height(w io.Writer) int {
+	_, height := sizeOf(w)
+	return height
+}
+
+func sizeOf(w io.Writer) (width, height int) {
 	if f, ok := w.(*os.File); ok {
-		if size, err := unix.IoctlGetWinsize(int(f.Fd()), unix.TIOCGWINSZ); err == nil {
-			return int(size.Row)
-		}
+		width, height, _ = term.GetSize(int(f.Fd())) // Both are 0 on an error.
 	}
-	return 0
+	return width, height
 }
 
 // Cut truncates text to width runes.

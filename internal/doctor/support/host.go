@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"github.com/dustin/go-humanize"
+	"github.com/moby/sys/mountinfo"
 	"golang.org/x/sys/unix"
 
 	"kvd/internal/base/bounded"
@@ -223,7 +224,7 @@ func commandOutput(ctx context.Context, command string, args ...string) ([]byte,
 // fileFacts describes the file systems that members use and lists the files in dirs.
 func fileFacts(dirs []string) []byte {
 	var text bytes.Buffer
-	mounts, _ := bounded.ReadFile("/proc/self/mountinfo") // on error, mounts are reported as unknown
+	mounts, _ := mountinfo.GetMounts(nil) // on error, mounts are reported as unknown
 	for _, dir := range append(dirs, "/var/lib/kvd", "/var/log/journal", ".") {
 		var fs unix.Statfs_t
 		if err := unix.Statfs(dir, &fs); err != nil {
@@ -233,7 +234,7 @@ func fileFacts(dirs []string) []byte {
 		size := uint64(fs.Bsize)
 		fmt.Fprintf(&text, "%s: %s, %s free, %d of %d inodes free, type %#x\n", dir,
 			humanize.Bytes(fs.Blocks*size), humanize.Bytes(fs.Bavail*size), fs.Ffree, fs.Files, fs.Type)
-		fmt.Fprintf(&text, "  mounted: %s\n\n", mountOf(string(mounts), dir))
+		fmt.Fprintf(&text, "  mounted: %s\n\n", mountOf(mounts, dir))
 	}
 	for _, dir := range dirs {
 		listFiles(&text, dir)
@@ -242,16 +243,14 @@ func fileFacts(dirs []string) []byte {
 }
 
 // mountOf returns the mount point, options and type of the file system that contains path.
-func mountOf(mounts, path string) (found string) {
+func mountOf(mounts []*mountinfo.Info, path string) string {
 	var at unix.Stat_t
 	if err := unix.Stat(path, &at); err != nil {
 		return "unknown"
 	}
-	device := fmt.Sprintf("%d:%d", unix.Major(at.Dev), unix.Minor(at.Dev))
-	for line := range strings.Lines(mounts) {
-		if words := strings.Fields(line); len(words) > 5 && words[2] == device {
-			_, kind, _ := strings.Cut(line, " - ")
-			return fmt.Sprintf("%s %s, %s", words[4], words[5], strings.Join(strings.Fields(kind), " "))
+	for _, m := range mounts {
+		if unix.Mkdev(uint32(m.Major), uint32(m.Minor)) == at.Dev {
+			return fmt.Sprintf("%s %s, %s %s %s", m.Mountpoint, m.Options, m.FSType, m.Source, m.VFSOptions)
 		}
 	}
 	return "unknown"

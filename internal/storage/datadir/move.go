@@ -8,9 +8,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/moby/sys/mountinfo"
 	"golang.org/x/sys/unix"
-
-	"kvd/internal/base/bounded"
 )
 
 // Move durably renames a file or directory within its parent directory. The new name must not
@@ -116,13 +115,10 @@ func MountPointOf(dir string) string {
 // mountRoots maps each mount point to the directory of its file system that is mounted there. The map
 // is empty without /proc.
 func mountRoots() map[string]string {
-	table, _ := bounded.ReadFile("/proc/self/mountinfo")
-	unescape := strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\134`, `\`)
+	mounts, _ := mountinfo.GetMounts(nil)
 	roots := map[string]string{}
-	for line := range strings.Lines(string(table)) {
-		if fields := strings.Split(line, " "); len(fields) > 4 {
-			roots[unescape.Replace(fields[4])] = unescape.Replace(fields[3])
-		}
+	for _, m := range mounts {
+		roots[m.Mountpoint] = m.Root
 	}
 	return roots
 }

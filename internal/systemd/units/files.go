@@ -10,6 +10,8 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/moby/sys/mountinfo"
+
 	"kvd/internal/base/atomicfile"
 	"kvd/internal/base/bounded"
 	"kvd/internal/storage/vfs"
@@ -202,13 +204,11 @@ func (s Service) list(dir, suffix string) (names []string) {
 
 // outsideNetworkMount returns the parent of the mount point if dir is on a network file system, and otherwise dir. systemd
 // looks up each path in ReadWritePaths= at every start, and would wait for a server that is down.
-func outsideNetworkMount(dir, mounts string) string {
-	for line := range strings.Lines(mounts) {
-		var device, point, kind string
-		_, err := fmt.Sscan(line, &device, &point, &kind)
-		isRemote := err == nil && hasAnyPrefix(kind, "nfs", "cifs", "smb", "ceph", "fuse", "autofs")
-		if isRemote && strings.HasPrefix(dir+"/", point+"/") && filepath.Dir(point) != "/" {
-			dir = filepath.Dir(point)
+func outsideNetworkMount(dir string, mounts []*mountinfo.Info) string {
+	for _, m := range mounts {
+		isRemote := hasAnyPrefix(m.FSType, "nfs", "cifs", "smb", "ceph", "fuse", "autofs")
+		if isRemote && strings.HasPrefix(dir+"/", m.Mountpoint+"/") && filepath.Dir(m.Mountpoint) != "/" {
+			dir = filepath.Dir(m.Mountpoint)
 		}
 	}
 	return dir
@@ -218,9 +218,9 @@ func outsideNetworkMount(dir, mounts string) string {
 // the drop-in that an earlier call wrote.
 func (s Service) AllowBackupDirs(ctx context.Context, dirs []string) error {
 	text := "# Written by \"kvd cluster recover\" for the backup of the restored cluster.\n[Service]\n"
-	mounts, _ := bounded.ReadFile(s.root + "/proc/self/mounts") // Without them, the directories themselves are named.
+	mounts, _ := mountinfo.GetMounts(nil) // Without them, the directories themselves are named.
 	for _, dir := range dirs {
-		dir = outsideNetworkMount(dir, string(mounts))
+		dir = outsideNetworkMount(dir, mounts)
 		text += "ReadWritePaths=" + strconv.Quote("-"+strings.ReplaceAll(dir, "%", "%%")) + "\n"
 	}
 	dropIns := filepath.Join(s.root+adminDir, s.unit()+".d")

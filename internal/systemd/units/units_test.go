@@ -11,6 +11,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/moby/sys/mountinfo"
 	"golang.org/x/sys/unix"
 
 	"kvd/internal/config"
@@ -424,9 +425,16 @@ func TestCheckReloadUsesNameAndEnvironmentOfTheProcess(t *testing.T) {
 }
 
 func TestWritablePathIsOutsideANetworkMount(t *testing.T) {
-	const mounts = "/dev/a / ext4 rw\nnas:/x /mnt/backup nfs4 rw\n/dev/b /var/backups ext4 rw\nnas:/y /nas nfs rw\n"
+	const table = `1 0 8:1 / / rw - ext4 /dev/a rw
+2 1 0:2 / /mnt/backup rw - nfs4 nas:/x rw
+3 1 8:2 / /var/backups rw - ext4 /dev/b rw
+4 1 0:4 / /nas rw - nfs nas:/y rw
+5 1 0:5 / /srv/our\040backup rw - cifs //nas/z rw
+`
+	mounts := testkit.Value(mountinfo.GetMountsFromReader(strings.NewReader(table), nil))(t)
 	for dir, want := range map[string]string{
-		"/mnt/backup/kvd": "/mnt", "/mnt/backup": "/mnt", "/mnt/backups": "/mnt/backups", "/var/backups/kvd": "/var/backups/kvd", "/nas/kvd": "/nas/kvd",
+		"/srv/our backup/kvd": "/srv",
+		"/mnt/backup/kvd":     "/mnt", "/mnt/backup": "/mnt", "/mnt/backups": "/mnt/backups", "/var/backups/kvd": "/var/backups/kvd", "/nas/kvd": "/nas/kvd",
 	} {
 		if got := outsideNetworkMount(dir, mounts); got != want {
 			t.Errorf("%s: got %s, want %s", dir, got, want)
