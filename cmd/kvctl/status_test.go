@@ -48,7 +48,7 @@ func TestStatusFitsIntoEightyColumns(t *testing.T) {
 	}
 }
 
-func TestStatusKeepsItsColumnsForScripts(t *testing.T) {
+func TestStatusHasAllColumnsWithoutATerminal(t *testing.T) {
 	g := &outputBuffer{}
 	threeHosts().simple(g)
 	_, table, _ := strings.Cut(g.String(), "\n\n")

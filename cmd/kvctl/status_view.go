@@ -65,10 +65,8 @@ func (v clusterView) simple(out *outputBuffer) {
 		v.forTerminal(out)
 		return
 	}
-	// Scripts select these columns by position, so the program names go on a separate line.
-	out.wrapped("programs: ", v.Products())
 	out.line()
-	out.WriteString(table.AlignColumns(without(v.cells(), "PROGRAM")))
+	out.WriteString(table.AlignColumns(v.cells()))
 }
 
 // forTerminal prints the member table with as many columns as fit, followed by the error of each
@@ -76,11 +74,8 @@ func (v clusterView) simple(out *outputBuffer) {
 func (v clusterView) forTerminal(out *outputBuffer) {
 	cells := v.cells()
 	for i, m := range v.Members {
-		row := cells[i+1]
-		row[slices.Index(cells[0], "VERSION")] = row[slices.Index(cells[0], "PROGRAM")]
-		row[slices.Index(cells[0], "ENDPOINT")] = escaped(m.Endpoint)
+		cells[i+1][slices.Index(cells[0], "ENDPOINT")] = escaped(m.Endpoint)
 	}
-	cells = without(cells, "PROGRAM")
 	if !slices.ContainsFunc(v.Members, func(m *doctor.Member) bool { return !m.CertificateExpiry().IsZero() }) {
 		cells = without(cells, "CERTIFICATE")
 	}
@@ -141,7 +136,7 @@ func (v clusterView) table() (header []string, rows [][]string) {
 
 // cells returns a header row followed by one row per member.
 func (v clusterView) cells() [][]string {
-	cells := [][]string{{"MEMBER", "ID", "ROLE", "VERSION", "LAG", "DATABASE", "IN USE", "QUOTA", "CERTIFICATE", "ENDPOINT", "PROGRAM"}}
+	cells := [][]string{{"MEMBER", "ID", "ROLE", "VERSION", "LAG", "DATABASE", "IN USE", "QUOTA", "CERTIFICATE", "ENDPOINT"}}
 	for _, m := range v.Members {
 		row := []string{m.Label(), fmt.Sprintf("%x", m.GetID()), m.Role()}
 		certificate := doctor.Remaining(m.CertificateExpiry(), v.At)
@@ -160,9 +155,9 @@ func (v clusterView) cells() [][]string {
 			}
 			size := humanize.Bytes(uint64(s.GetDbSize()))
 			inUse := humanize.Bytes(uint64(s.GetDbSizeInUse()))
-			row = append(row, s.GetVersion(), lag, size, inUse, quota, certificate, m.Endpoint, m.Product())
+			row = append(row, m.Product(), lag, size, inUse, quota, certificate, m.Endpoint)
 		} else {
-			row = append(row, "-", "-", "-", "-", "-", certificate, strings.TrimSpace(m.Endpoint+"  "+doctor.Reason(m.Err)), "-")
+			row = append(row, "-", "-", "-", "-", "-", certificate, strings.TrimSpace(m.Endpoint+"  "+doctor.Reason(m.Err)))
 		}
 		for i := range row {
 			row[i] = escaped(row[i])

@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"errors"
-	"fmt"
 	"log/slog"
 	"os"
 	"time"
@@ -111,11 +110,6 @@ func openToVerify(ctx context.Context, args []string, keys backup.Keys) (*backup
 }
 
 func printVerified(t *tool, cluster string, verified restore.Verified) error {
-	if t.format == "simple" { // Scripts parse standard output, so the labels go to standard error.
-		fmt.Fprintf(t.errs, "The backup matches the cluster's newest hash, taken at revision %d. "+
-			"Later segments read but not replayed: %d.\n"+
-			"cluster, point in time, time of the hash, verified revision, hash:\n", verified.KeysHash.Revision, verified.Rest)
-	}
 	output := verifyOutput{
 		Cluster:  cluster,
 		At:       verified.At.String(),
@@ -123,17 +117,14 @@ func printVerified(t *tool, cluster string, verified restore.Verified) error {
 		Revision: verified.KeysHash.Revision,
 		Hash:     verified.Hash,
 	}
-	when := output.Time.Format(time.RFC3339Nano)
-	return t.printRow(output,
-		[]field{
-			{"Cluster", output.Cluster},
-			{"Moment", output.At},
-			{"Time", when},
-			{"Revision", output.Revision},
-			{"Hash", output.Hash},
-		},
-		[]string{"cluster", "moment", "time", "revision", "hash"},
-		[]string{output.Cluster, output.At, when, fmt.Sprint(output.Revision), fmt.Sprint(output.Hash)})
+	return t.printReport(output, []field{
+		{"cluster", output.Cluster},
+		{"point in time", output.At},
+		{"time of the hash", output.Time.Format(time.RFC3339Nano)},
+		{"verified revision", output.Revision},
+		{"hash", output.Hash},
+		{"later segments read", verified.Rest},
+	}, nil, nil)
 }
 
 // verifyOutput is the output of "kvd backup verify".

@@ -24,8 +24,8 @@ func newBackupListCommand(t *tool) *cobra.Command {
 were lost. Older days have only one snapshot each, so their ranges consist of a
 single point in time. If two clusters have written to the backup at the same
 time, each has its own history, called a generation, and the command lists both.
-In the output, "proven" means verified by a test restore, and "parts" is the
-number of objects.
+In the output, "verified" refers to a test restore, and "parts" is the number of
+objects.
 
 The command reads only object names and a few headers, so it is fast and needs no
 disk space. Use "kvd backup verify" to check the content. The exit code is 1 if
@@ -144,7 +144,7 @@ func (o *listOutput) print(t *tool) error {
 	}
 	summary := []field{
 		{"cluster", o.Cluster},
-		{"proven", verified},
+		{"verified", verified},
 		{"snapshots", o.Snapshots},
 		{"parts", o.Objects},
 		{"size", size},
@@ -152,7 +152,7 @@ func (o *listOutput) print(t *tool) error {
 	return t.printReport(o, summary, []string{"generation", "from", "to", "revisions", "state"}, o.rows())
 }
 
-// printReport prints a summary followed by a table. In JSON format it prints whole instead.
+// printReport prints a summary, followed by a table if there is a header. In JSON format it prints whole instead.
 func (t *tool) printReport(whole any, summary []field, header []string, rows [][]string) error {
 	var text strings.Builder
 	switch t.format {
@@ -172,6 +172,9 @@ func (t *tool) printReport(whole any, summary []field, header []string, rows [][
 		for _, f := range summary {
 			fmt.Fprintf(&text, "%-*s %v\n", len(longest.name)+1, f.name+":", f.value)
 		}
+		if header == nil {
+			break
+		}
 		if err := table.Write(&text, header, rows); err != nil {
 			return err
 		}
@@ -186,7 +189,7 @@ func (o *listOutput) rows() (rows [][]string) {
 	for _, s := range o.Spans {
 		state := "restorable"
 		if !s.Verified.IsZero() {
-			state = "restorable, proven"
+			state = "restorable, verified"
 		}
 		rows = append(rows, []string{
 			s.Generation, s.From.Format(exact), s.To.Format(exact),

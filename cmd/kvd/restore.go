@@ -20,7 +20,6 @@ import (
 	"kvd/internal/backup/restore"
 	"kvd/internal/backup/restore/putback"
 	"kvd/internal/backup/target"
-	"kvd/internal/base/terminal"
 	"kvd/internal/client/browse"
 	"kvd/internal/daemon"
 	"kvd/internal/replica/bootstrap"
@@ -219,8 +218,8 @@ func (r *previewResult) print(t *tool) error {
 	header, rows := r.rows(t.format != "fields")
 	return t.printReport(r, []field{
 		{"cluster", r.Cluster},
-		{"oldest moment", r.Oldest.Format(time.RFC3339)},
-		{"newest moment", r.Newest.Format(time.RFC3339)},
+		{"oldest", r.Oldest.Format(time.RFC3339)},
+		{"newest", r.Newest.Format(time.RFC3339)},
 		{"previewed", r.At},
 		{"revision", r.Revision},
 	}, header, rows)
@@ -253,11 +252,7 @@ func (r *previewResult) rows(short bool) (header []string, rows [][]string) {
 		shown = shown[:maxPrefixes]
 	}
 	for _, s := range shown {
-		name := browse.Escape(s.Prefix)
-		if !short { // Scripts get the prefix as it is, unless it could break the lines.
-			name = terminal.EscapeControls(s.Prefix, "\t")
-		}
-		add(s, cmp.Or(name, "(no prefix)"))
+		add(s, cmp.Or(browse.Escape(s.Prefix), "(no prefix)"))
 	}
 	add(&r.Total, "all")
 	return header, rows

@@ -46,7 +46,7 @@ func TestStatusIdentifiesEtcdAndFindsMembersByAnyName(t *testing.T) {
 		return oracle.Kvctl(t).MustRun(t, append(args, append(patient, "--endpoints="+c.Members[0].ClientURL)...)...)
 	}
 	version, _, _ := strings.Cut(strings.TrimPrefix(oracle.UnderTest(t).MustRun(t, "--version"), "kvd Version: "), "\n")
-	if out := run("status"); !strings.Contains(out, ": b; kvd "+version+": a db1\n") || !strings.Contains(out, "programs: etcd 3.7.") {
+	if out := run("status"); strings.Count(out, " kvd "+version+" ") != 2 || strings.Count(out, " etcd 3.7.") != 1 {
 		t.Error(out)
 	}
 	if out := run("doctor"); !strings.Contains(out, "3 members can reach each other") {

@@ -2,7 +2,6 @@ package robust
 
 import (
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -26,15 +25,8 @@ func TestAMemberVerifiesItsBackup(t *testing.T) {
 		return strings.Contains(string(said), "backup: up to date, last verified ")
 	})
 	verify := []string{"backup", "verify", "file://" + dir, "--backup-key-file=" + key}
-	if out, err := runWith(kvd, nil, verify...); err != nil || !strings.Contains(string(out), "/") {
+	if out, err := runWith(kvd, nil, verify...); err != nil || !strings.Contains(string(out), "\nverified revision: ") {
 		t.Errorf("%s, %v", out, err)
-	}
-	labeled := exec.Command(kvd.Path, verify...)
-	labeled.Env = oracle.Environment()
-	var labels strings.Builder
-	labeled.Stderr = &labels
-	if out, err := labeled.Output(); err != nil || strings.Count(string(out), "\n") != 1 || !strings.Contains(labels.String(), "verified revision") {
-		t.Errorf("%q and %q, %v; want one line, and labels on standard error", out, &labels, err)
 	}
 	snapshots, err := filepath.Glob(dir + "/*/snapshot-*")
 	if err != nil || len(snapshots) == 0 {

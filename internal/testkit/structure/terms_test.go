@@ -46,8 +46,6 @@ var keptTexts = []string{
 	"this host does not hold the cluster's authority",
 	// Existing configuration files contain this comment, and kvd looks for it.
 	"without its data this member founds no other one",
-	// These are released labels in the output of "kvd backup list".
-	`"proven"`, "proven: ", "restorable, proven",
 	// These are commands.
 	"cluster invitations", "make neighbours",
 }
