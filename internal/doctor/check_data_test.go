@@ -34,7 +34,7 @@ func TestEtcdsHashOfACompactedEmptyKeyspaceIsNotCompared(t *testing.T) {
 		e := healthyExamination(3)
 		e.emptyKeyspace, e.hashes[3].Hash = true, 8
 		for _, m := range e.Members[:c.kvd] {
-			m.metrics.kvdVersion = "1.8.0"
+			m.metrics.kvdVersion = "2.0.0"
 		}
 		for _, h := range e.hashes {
 			h.CompactRevision = c.compacted

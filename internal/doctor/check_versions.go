@@ -5,6 +5,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/coreos/go-semver/semver"
+
 	"kvd/internal/base/etcdversion"
 	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/doctor/symptom"
@@ -44,6 +46,31 @@ func (e *examination) checkVersions(r *report) {
 	default:
 		r.add(Warning, "members run different versions ("+e.Products()+")",
 			"finish the upgrade; until then, the cluster supports only the features of its oldest member")
+	}
+}
+
+// oldestPeerVersion is the previous release, which is the oldest kvd that may share a cluster with this one.
+const oldestPeerVersion = "1.15.0"
+
+// checkSupportedVersions reports members that are too old for a rolling upgrade to this release. That is a problem once
+// a member is past the previous release.
+func (e *examination) checkSupportedVersions(r *report) {
+	oldest := *semver.New(oldestPeerVersion)
+	var tooOld []*Member
+	severity := Warning
+	for _, m := range e.filter((*Member).isKvd) {
+		version, err := semver.NewVersion(m.metrics.kvdVersion)
+		switch {
+		case err != nil: // A custom build can have any version.
+		case version.LessThan(oldest):
+			tooOld = append(tooOld, m)
+		case version.Major > oldest.Major || version.Minor > oldest.Minor:
+			severity = Problem
+		}
+	}
+	for _, m := range tooOld {
+		r.add(severity, m.Label()+" runs "+m.Product()+", which must not share a cluster with a version after "+oldestPeerVersion,
+			"upgrade all members to "+oldestPeerVersion+" first, or stop all members, upgrade them and start them again")
 	}
 }
 

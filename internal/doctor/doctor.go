@@ -158,6 +158,7 @@ func (e *examination) diagnose() (all []Finding) {
 		{"self-healing", e.checkNotices},
 		{"lag", e.checkLag},
 		{"versions", e.checkVersions},
+		{"versions", e.checkSupportedVersions},
 		{"versions", e.checkTxnPermissions},
 		{"versions", e.checkHeldVersion},
 		{"membership", e.checkMemberLists},

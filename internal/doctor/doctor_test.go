@@ -61,7 +61,7 @@ func healthyExamination(size int) *examination {
 // members with the given IDs.
 func (e *examination) builtinCA(signers ...uint64) *examination {
 	for _, m := range e.Members {
-		m.metrics.kvdVersion, m.metrics.hasBuiltinCA, m.metrics.isSigner = "1.5.0", true, slices.Contains(signers, m.GetID())
+		m.metrics.kvdVersion, m.metrics.hasBuiltinCA, m.metrics.isSigner = "2.0.0", true, slices.Contains(signers, m.GetID())
 		m.metrics.reportsUses = true
 	}
 	return e
@@ -216,8 +216,8 @@ func TestEachProblemIsFoundWithItsRemedy(t *testing.T) {
 		{"one revision more at rest", 3, func(e *examination) {
 			e.Members[0].position, e.Members[1].position = position{500, 900, 900}, position{501, 900, 900}
 		}, Problem, "data", "m2 is at revision 501", "member rejoin"},
-		{"a move from etcd", 3, func(e *examination) { e.Members[0].metrics.kvdVersion = "1.4.0" }, Note, "versions", "etcd 3.7.5: m2 m3; kvd 1.4.0: m1", "run together"},
-		{"an upgrade of kvd", 3, func(e *examination) { e.builtinCA(1, 2).Members[0].metrics.kvdVersion = "1.3.1" }, Warning, "versions", "kvd 1.3.1: m1; kvd 1.5.0: m2 m3", "finish the upgrade"},
+		{"a move from etcd", 3, func(e *examination) { e.Members[0].metrics.kvdVersion = "2.0.0" }, Note, "versions", "etcd 3.7.5: m2 m3; kvd 2.0.0: m1", "run together"},
+		{"an upgrade of kvd", 3, func(e *examination) { e.builtinCA(1, 2).Members[0].metrics.kvdVersion = "1.15.0" }, Warning, "versions", "kvd 1.15.0: m1; kvd 2.0.0: m2 m3", "finish the upgrade"},
 		{"a clock ahead", 3, func(e *examination) { e.Members[1].metrics.clockAhead = day }, Warning, "clocks", "m2 is 24h0m0s ahead", "timedatectl"},
 		{"a clock behind", 3, func(e *examination) {
 			e.down(1, &net.OpError{Op: "remote error", Err: errors.New("tls: expired certificate")})
@@ -299,7 +299,7 @@ func TestFreePagesOfKvdDoNotCountAgainstItsQuota(t *testing.T) {
 	if found := findingsOf(e.checkSpace); found[0].Severity != Problem {
 		t.Errorf("etcd's: %v", found)
 	}
-	e.Members[0].metrics.kvdVersion = "1.4.0"
+	e.Members[0].metrics.kvdVersion = "2.0.0"
 	if found := findingsOf(e.checkSpace); len(found) != 1 || found[0].Severity != OK {
 		t.Errorf("kvd's: %v", found)
 	}
@@ -397,7 +397,7 @@ func TestAHeldClusterVersionIsNoted(t *testing.T) {
 			}
 			m.metrics.cluster = read.cluster
 			if i < c.kvd {
-				m.metrics.kvdVersion = "1.10.0"
+				m.metrics.kvdVersion = "2.0.0"
 			}
 		}
 		noted := slices.ContainsFunc(e.diagnose(), func(f Finding) bool {
@@ -412,7 +412,7 @@ func TestAHeldClusterVersionIsNoted(t *testing.T) {
 func TestAMemberWithoutMetricsIsNotMistakenForEtcd(t *testing.T) {
 	e := healthyExamination(3)
 	for _, m := range e.Members {
-		m.metrics.kvdVersion = "1.11.0"
+		m.metrics.kvdVersion = "2.0.0"
 	}
 	e.Members[1].metrics = nil
 	var found string
@@ -436,5 +436,29 @@ func TestAMemberThatHasNeverJoinedIsNotAskedForItsHash(t *testing.T) {
 func TestAHostNameIsNoCertificateError(t *testing.T) {
 	if err := (&net.DNSError{Name: "certificates.example.com", Err: "no such host"}); isCertificateError(err) {
 		t.Errorf("%q counts as a certificate error", err)
+	}
+}
+
+func TestAMemberThatIsTooOldForARollingUpgradeIsNamed(t *testing.T) {
+	for versions, want := range map[[3]string]string{
+		{"1.15.0", "2.0.0-dev", "1.15.1"}: "",
+		{"custom", "2.0.0", ""}:           "",
+		{"1.15.0", "1.14.0", "1.15.1"}:    "warning m2 runs kvd 1.14.0",
+		{"2.0.0-dev", "1.15.0", "1.9.0"}:  "problem m3 runs kvd 1.9.0",
+	} {
+		e := healthy(3)
+		for i, version := range versions {
+			e.Members[i].metrics.kvdVersion = version
+		}
+		r := &report{}
+		e.checkSupportedVersions(r)
+		got := ""
+		for _, f := range r.findings {
+			member, _, _ := strings.Cut(f.Found, ",")
+			got += fmt.Sprint(f.Severity, " ", member)
+		}
+		if got != want {
+			t.Errorf("%v: got %q, want %q", versions, got, want)
+		}
 	}
 }
