@@ -14,8 +14,7 @@ import (
 	"kvd/internal/pki/clientcert"
 )
 
-// contextFlag is the only global flag without an environment variable. An older kvctl would ignore that variable, and
-// act on the local member.
+// contextFlag is the only global flag without an environment variable.
 const contextFlag = "context"
 
 // applyContext fills in the endpoints and the TLS files from the directory that --context names.

@@ -42,7 +42,7 @@ the role has written since the last compaction. If they exceed the remaining fre
 kvd rejects the role's writes.
 
 A user is subject to the limits of all of their roles. Users with the root role have no
-limits. Members that run etcd, or kvd 1.4.0 or older, store limits but do not enforce them.`,
+limits. Members that run etcd store limits but do not enforce them.`,
 		Example: `  kvctl role limit app keys=100000 bytes=1GiB --prefix app/
   kvctl role limit app writes-per-second=500 watches=1000
   kvctl role limit app watches=none`,
@@ -75,7 +75,7 @@ func runRoleLimit(p *program, cmd *cobra.Command, args []string, prefix string) 
 		if status, err := c.AuthStatus(ctx); err == nil && !status.Enabled {
 			p.warnf("Limits are enforced only while authentication is enabled (\"kvctl auth enable\").\n")
 		} else if _, err := apiclient.FetchUsage(ctx, c); errors.Is(err, apiclient.ErrNoUsage) {
-			p.warnf("The member that responded runs etcd, or kvd 1.4.0 or older. It stores limits but does not enforce them.\n")
+			p.warnf("The member that responded runs etcd. It stores limits but does not enforce them.\n")
 		}
 		resp, err := c.RoleGet(ctx, role)
 		return roleView{AuthRoleGetResponse: (*pb.AuthRoleGetResponse)(resp), name: role}, err

@@ -95,7 +95,7 @@ func (s *session) requestLink(example string) (link uiLink, err error) {
 	}
 	var rejection struct{ Problem, Command string }
 	if json.Unmarshal(body, &rejection) != nil {
-		rejection.Problem = fmt.Sprintf("the server at %s has no web UI; it may be an older kvd, a proxy or a client listener", s.Socket())
+		rejection.Problem = fmt.Sprintf("the server at %s has no web UI; it may be a proxy or a client listener", s.Socket())
 	}
 	return link, &cli.Error{Code: cli.ExitError, Err: errors.New(rejection.Problem), Hint: cmp.Or(rejection.Command, "kvctl status")}
 }

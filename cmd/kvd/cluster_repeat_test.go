@@ -129,7 +129,7 @@ func TestJoinWaitsForRestartLock(t *testing.T) {
 	}
 }
 
-// Versions before 1.12 wrote their settings to the main file, and can read only that file.
+// On a host that was set up before 1.12, the settings are stored in the main file.
 func TestSettingsInTheMainFileStayThere(t *testing.T) {
 	t.Parallel()
 	h := newServiceHost(t, "one")

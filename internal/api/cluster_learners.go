@@ -22,7 +22,7 @@ const reportTimeout = 2 * time.Second
 type learnerLimit struct {
 	max    int
 	source string // where the limit comes from, for logging
-	// legacy means that some member runs etcd, or kvd 1.8 or earlier. Such a member ignores the
+	// legacy means that some member runs etcd. Such a member ignores the
 	// limit in a Raft log entry and applies its own.
 	legacy bool
 }
@@ -77,7 +77,7 @@ func (cl *cluster) learnerLimit(ctx context.Context, members []member.Member) le
 		switch report := reports[i]; {
 		case report != nil && report.MaxLearners == nil:
 			limit.legacy = true
-			lower(member.DefaultMaxLearners, "(assumed, because member %s runs etcd or an older kvd)", m.ID)
+			lower(member.DefaultMaxLearners, "(assumed, because member %s runs etcd)", m.ID)
 		case m.ID == cl.memberID || m.Learner:
 		case report == nil:
 			lower(member.DefaultMaxLearners, "(assumed, because member %s does not respond)", m.ID)

@@ -155,7 +155,7 @@ func (h *History) checkKnown(ctx context.Context, g *Generation, at time.Time, b
 		after = header.Timestamps[i]
 	}
 	unknownFrom := after.Since
-	if unknownFrom.IsZero() && header.Previous == "" && header.Term != term { // kvd 1.4.0 loses timestamps at a leader change
+	if unknownFrom.IsZero() && header.Previous == "" && header.Term != term { // segments from kvd 1.4.0 lack Since
 		unknownFrom = before.Time
 	}
 	if !unknownFrom.IsZero() && at.Sub(unknownFrom) > precision && after.Revision != before.Revision {

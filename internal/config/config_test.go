@@ -639,7 +639,7 @@ func TestKubernetesServicesDoNotAffectTheConfiguration(t *testing.T) {
 	testkit.Contains(t, errorsOf(t, sources{env: []string{"KVD_CLIENT_PORT=2379"}}).Error(), "unknown option")
 }
 
-// Other rules would select another data directory than in 1.12.0.
+// Other rules would select another data directory than the one that holds the data.
 func TestFlagsBesideAServiceNamedEtcdKeepEtcdsRules(t *testing.T) {
 	c, err := LoadAsEtcd([]string{"--name=a"}, []string{"ETCD_SERVICE_HOST=fd00::1"}, files{DefaultFile: `data-dir = "/other"`}.read)
 	if err != nil || c.File != "" {

@@ -190,7 +190,7 @@ func (l *loader) deriveDataDir() {
 }
 
 // usedStateDirectory chooses between the state directory that has kvd's name and the unit's first one.
-// The first one may hold the member's data, because kvd up to 1.11 always uses it.
+// The first one may hold the member's data, because kvd up to 1.11 stored it there.
 func usedStateDirectory(named, first string) (dir, problem string) {
 	hasMember := func(dir string) bool {
 		kind, _ := datadir.Identify(dir) // Startup reports an error in the data directory.

@@ -42,7 +42,7 @@ func clusterOptions(c *Config) []*option {
 			name: "max-learners", value: number[int]{&c.Cluster.MaxLearners}, defaultText: "1",
 			accepts: "number of members", flags: clusterWide,
 			help: "Maximum number of learners in the cluster. The lowest value among the voters applies. " +
-				"kvd assumes a value of 1 for a voter that is down, runs etcd, or runs kvd 1.8 or earlier. " +
+				"kvd assumes a value of 1 for a voter that is down or runs etcd. " +
 				"Use the same value on all members.",
 		},
 		{

@@ -96,7 +96,7 @@ func addressDirs(c *config.Config) []string {
 
 // readAddressRecord returns the record for a configured address.
 //
-// kvd 1.11 wrote no record, but may have followed an address. The result then has the address that
+// A member without a record may still have followed an address. The result then has the address that
 // the member last published, and no interface, so nothing counts as a successor.
 func readAddressRecord(c *config.Config, configured netip.Addr) addressRecord {
 	for _, dir := range addressDirs(c) {

@@ -137,7 +137,7 @@ func validateRunning(ctx context.Context, c *config.Config) config.Errors {
 			"move the data while the member is stopped, or change the option back", c.Member.DataDir))
 	}
 	v.checkLimits(newSettings(c, "/"), gauges)
-	if reason, err := RejectedTLSFiles(ctx, c); err == nil && reason != "" { // An older version does not tell.
+	if reason, err := RejectedTLSFiles(ctx, c); err == nil && reason != "" {
 		v.warn("a restart would load files that the running member rejects: %s", strings.TrimSpace(reason))
 	}
 	exposed := plaintextPorts{addresses: PlaintextURLs(c.Listen)}

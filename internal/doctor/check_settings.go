@@ -93,7 +93,7 @@ func (e *examination) checkSettings(r *report) {
 	})
 	if unreported >= 0 && custom {
 		r.add(Note, "max-learners is not the default, and "+e.up()[unreported].Label()+" does not report its value",
-			"make sure that member has the same value; etcd, and kvd up to 1.8, exit when a new learner exceeds their own limit")
+			"make sure that member has the same value; etcd exits when a new learner exceeds its own limit")
 	}
 }
 
@@ -109,8 +109,7 @@ func (e *examination) checkImageDefaults(r *report) {
 	}
 }
 
-// settings returns the settings that a member reports. etcd, and kvd up to 1.8, report only the
-// quota.
+// settings returns the settings that a member reports. etcd reports only the quota.
 func (m *Member) settings() map[string]string {
 	if m.metrics != nil && len(m.metrics.settings) > 0 {
 		return m.metrics.settings

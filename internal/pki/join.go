@@ -53,13 +53,12 @@ type JoinResponse struct {
 	Known    bool   `json:"known,omitempty"`   // set only with Rejected; see RejectedError
 	// Wait describes what must happen before the join can proceed. The client then repeats the
 	// request.
-	Wait         string        `json:"wait,omitempty"`
-	Certificates *Certificates `json:"certificates,omitempty"`
-	Member       member.ID     `json:"member,omitempty"` // the joining host's member ID
-	Cluster      []Peer        `json:"cluster,omitempty"`
-	IsVoter      bool          `json:"votes,omitempty"`
-	// ClusterID is 0 if the server runs kvd 1.10 or older.
-	ClusterID member.ClusterID `json:"cluster-id,omitempty"`
+	Wait         string           `json:"wait,omitempty"`
+	Certificates *Certificates    `json:"certificates,omitempty"`
+	Member       member.ID        `json:"member,omitempty"` // the joining host's member ID
+	Cluster      []Peer           `json:"cluster,omitempty"`
+	IsVoter      bool             `json:"votes,omitempty"`
+	ClusterID    member.ClusterID `json:"cluster-id,omitempty"`
 	// Settings holds the options that must be the same on all members, keyed by name.
 	Settings map[string]string `json:"settings,omitempty"`
 

@@ -150,7 +150,7 @@ func (s *JoinServer) knownMember(ctx context.Context, host *joiningHost) (*membe
 		return nil, nil, errRemoved(host.memberID)
 	case at < 0:
 		return nil, nil, rejected("the host has the data of member %s, which is not in the cluster; "+
-			"to add the host as a new member, %s; %s", host.memberID, remedyReset, remedyUpgrade)
+			"to add the host as a new member, %s", host.memberID, remedyReset)
 	}
 	return &all[at], all, nil
 }
@@ -158,12 +158,9 @@ func (s *JoinServer) knownMember(ctx context.Context, host *joiningHost) (*membe
 // remedyReset is the advice for a host that cannot join with its existing data.
 const remedyReset = `run "kvd cluster reset" on the host and create a new join token (kvctl cluster invite)`
 
-// remedyUpgrade is the advice for a host whose join command cannot set old data aside.
-const remedyUpgrade = "if the host has kvd 1.9 or older, upgrade it first"
-
 func errRemoved(id member.ID) error {
 	return rejected("this host was member %s, which has been removed from the cluster; "+
-		"create a new join token (kvctl cluster invite), and run \"kvd cluster join TOKEN\" on the host; %s", id, remedyUpgrade)
+		"create a new join token (kvctl cluster invite), and run \"kvd cluster join TOKEN\" on the host", id)
 }
 
 // removedElsewhere reports whether any other member knows that a member was removed. It does not

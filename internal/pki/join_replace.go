@@ -32,12 +32,11 @@ type Preview struct {
 	ReplacesAt []string  `json:"replaces-at,omitempty"` // that member's peer URLs
 	// ReplacesVoter is true if that member is a voter, or was to become one.
 	ReplacesVoter bool `json:"replaces-voter,omitempty"`
-	// Vacancy is true if a voter with the host's name has been removed in order to be replaced. kvd up to
-	// 1.11 only guesses that, from an even number of voters.
+	// Vacancy is true if a voter with the host's name has been removed in order to be replaced.
 	Vacancy bool `json:"vacancy,omitempty"`
-	// Members is the member list. kvd up to 1.11 does not send it.
+	// Members is the member list.
 	Members []member.Member `json:"members,omitempty"`
-	// Restored is true if the cluster began with the data of a snapshot or backup. Older members do not send it.
+	// Restored is true if the cluster began with the data of a snapshot or backup.
 	Restored bool `json:"restored,omitempty"`
 	// Obstacle is the reason why the host cannot join as a new member, with the remedy.
 	Obstacle string `json:"obstacle,omitempty"`

@@ -37,7 +37,7 @@ type keys struct {
 	generation, revision, signerChanges int64
 
 	// autoEnded is when the latest rotation stopped waiting for its clients, or zero if it was forced or had none. It is
-	// not part of the version, because older signers drop it.
+	// not part of the version.
 	autoEnded time.Time
 }
 

@@ -336,7 +336,7 @@ func (t *leaseTracker) leasesChanged(changes []state.LeaseChange) {
 		t.deadlines.SetNew(id, now.Add(seconds(c.Lease.Left())))
 		t.deadlines.Schedule(c.Lease, now)
 		if at, _ := t.deadlines.Deadline(id); c.Lease.Remaining > 0 && at.Sub(now) > seconds(c.Lease.Remaining) {
-			// The lease has been renewed since the checkpoint was made. etcd and older versions of kvd
+			// The lease has been renewed since the checkpoint was made. etcd
 			// may forward a checkpoint after they have lost leadership.
 			t.reset(id, func(int64, error) {})
 		}
@@ -363,7 +363,7 @@ func (t *leaseTracker) release(id lease.ID, err error) {
 //
 // The new leader does not know when the leases were last renewed, so each lease restarts with the
 // TTL that the replicated state records for it, plus one election timeout. That covers the
-// promises of a previous leader; see confirmation. If that leader runs etcd or an older kvd, it may
+// promises of a previous leader; see confirmation. If that leader runs etcd, it may
 // keep renewing leases for two election timeouts while it is partitioned or has not applied its own
 // removal. If there can be a previous leader, the extension is therefore two election timeouts.
 func (t *leaseTracker) promote() {

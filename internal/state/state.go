@@ -52,7 +52,7 @@ func (e *UnknownCommandError) Error() string {
 // an entry. Instead, the proposer must make the decision and record it in the entry.
 type Options struct {
 	Keys mvcc.Options // trades memory for speed; affects no outcome
-	// MinLeaseTTL and MaxLearners apply only to entries from etcd and from kvd up to 1.8, which
+	// MinLeaseTTL and MaxLearners apply only to entries from etcd and to stored entries from kvd up to 1.8, which
 	// leave the decision to each member. See "Local settings" in DESIGN.md.
 	MinLeaseTTL int64 // shorter TTLs are raised to this many seconds; default 1
 	MaxLearners int   // default 1; negative allows no learners

@@ -9,7 +9,7 @@ import (
 )
 
 // Method is the RPC that returns a member's Report. Its request is an Empty, and its response is a
-// BytesValue that contains JSON. etcd, and kvd up to 1.4.0, return Unimplemented.
+// BytesValue that contains JSON. etcd returns Unimplemented.
 const Method = "/kvd.Usage/Report"
 
 // Report is the resource usage of one member's callers.
@@ -17,7 +17,7 @@ type Report struct {
 	Member  string       `json:"member"`  // member ID in hexadecimal
 	Seconds float64      `json:"seconds"` // the period that the counters cover
 	Callers []Caller     `json:"callers"`
-	Limits  []LimitUsage `json:"limits,omitempty"` // of all roles; kvd up to 1.8.0 reports none
+	Limits  []LimitUsage `json:"limits,omitempty"` // of all roles
 }
 
 // LimitUsage is the current usage of one limit of a role.

@@ -187,8 +187,7 @@ func RaiseVersion(ctx context.Context, c *clientv3.Client, dryRun bool) (change 
 	case codes.OK:
 		return change, json.Unmarshal(reply.Value, &change)
 	case codes.Unimplemented:
-		return change, errors.New("the server runs etcd, or kvd 1.8 or older, " +
-			"and cannot raise the cluster version on request; replace it first")
+		return change, errors.New("the server runs etcd, and cannot raise the cluster version on request; replace it first")
 	case codes.FailedPrecondition:
 		return change, errors.New(status.Convert(err).Message())
 	}

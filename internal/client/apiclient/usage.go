@@ -18,7 +18,7 @@ import (
 )
 
 // ErrNoUsage means that the server does not implement the usage request.
-var ErrNoUsage = errors.New("the server runs etcd, or kvd 1.4.0 or older, and does not track usage by caller")
+var ErrNoUsage = errors.New("the server runs etcd, and does not track usage by caller")
 
 // FetchUsage returns a member's report of resource usage by caller.
 func FetchUsage(ctx context.Context, c *clientv3.Client) (report usage.Report, err error) {

@@ -179,7 +179,7 @@ func (r *renewal) request(ctx context.Context, endpoint string, cert tls.Certifi
 	case err != nil:
 		return nil, err
 	case reply.StatusCode == http.StatusNotFound:
-		return nil, errors.New("the server does not renew certificates; it is a proxy, etcd, or kvd 1.13 or older")
+		return nil, errors.New("the server does not renew certificates; it is a proxy or etcd")
 	case reply.StatusCode == http.StatusForbidden:
 		return nil, fmt.Errorf("%w: %.200s", errDenied, text)
 	case reply.StatusCode != http.StatusOK:

@@ -86,7 +86,7 @@ func passiveLeader(o *observation) decision {
 	cause := "has autopilot disabled"
 	volunteer := "ID"
 	if leader.IsLegacy() {
-		cause = "runs etcd or an older kvd"
+		cause = "runs etcd"
 	}
 	if able := o.Members.Voters().Where(survey.Member.RunsAutopilot).Where(survey.Member.IsReady); len(able) > 0 {
 		volunteer = o.Members.Where(survey.Member.IsUp).Successor(able).ID.String()
@@ -113,8 +113,8 @@ func (r *replacer) begin(o *observation, dead survey.Member) decision {
 	case len(spares) == 0:
 		return hold(notice.Blocked, "there is no spare to replace it; %s", spareRemedy(o, dead.IsTieBreaker()))
 	case len(opaque) > 0:
-		return hold(notice.Blocked, "%s cannot confirm that, because it runs etcd or an older kvd; "+
-			"upgrade it, or replace %s manually", opaque.Labels(), dead.Label())
+		return hold(notice.Blocked, "%s cannot confirm that, because it runs etcd; "+
+			"migrate it to kvd, or replace %s manually", opaque.Labels(), dead.Label())
 	case !dead.RoleKnown && dead.HasRun():
 		return hold(notice.Blocked, "it has never reported its role to the leader, so it may be a tie-breaker; replace it manually")
 	}

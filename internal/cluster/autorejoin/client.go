@@ -85,7 +85,7 @@ func (c client) observe(ctx context.Context, seeds []bootstrap.Seed, q request, 
 
 // ask returns the state of one peer.
 func (c client) ask(ctx context.Context, urls []string, q request) Peer {
-	const unsupported = "runs etcd or kvd 1.9 or earlier, or does not have auto-rejoin enabled"
+	const unsupported = "runs etcd, or does not have auto-rejoin enabled"
 	a, err := c.send(ctx, urls, q)
 	rejection, rejected := errors.AsType[*pki.RejectedError](err)
 	switch {

@@ -18,7 +18,7 @@ import (
 type action string
 
 // The actions. A replacement consists of actionRecord, actionRemove and actionJoin. actionAdd completes
-// an actionRemove that was interrupted, or that kvd 1.10 or 1.11 has performed.
+// an actionRemove that was interrupted.
 const (
 	actionWait      action = "wait"      // observe again later
 	actionBlocked   action = "blocked"   // like actionWait, but an operator must act

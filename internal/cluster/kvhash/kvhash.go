@@ -11,7 +11,7 @@ type Hash struct {
 	Compacted int64 // the hash excludes history up to this revision; -1 if none
 	At        int64 // the revision that was hashed
 	// Unverified is true if the member has installed a snapshot, and has not confirmed its data with
-	// other members since. etcd, and kvd up to 1.11, do not report it.
+	// other members since. etcd does not report it.
 	Unverified bool
 }
 

@@ -53,7 +53,7 @@ func checkAdoptable(ctx context.Context, own, theirs []string, cluster member.Cl
 		owner := ownerOfTarget(ctx, url)
 		name := target.DisplayURL(url)
 		switch newer := newerTarget(name, own); {
-		case owner != "" && cluster != 0 && owner != cluster.String():
+		case owner != "" && owner != cluster.String():
 			return fmt.Errorf("%s belongs to cluster %s, not to %s; correct the option backup on that member's host", name, owner, cluster)
 		case owner == "" && newer != "":
 			return fmt.Errorf("%s is older than %s, and this command cannot read which cluster it belongs to; "+

@@ -397,7 +397,7 @@ func etcdAdvice(m survey.Member) string {
 	if m.PeerStatus != nil {
 		return ""
 	}
-	return " (if it runs etcd or kvd 1.9 or older, start it once with force-new-cluster instead)"
+	return " (if it runs etcd, start it once with force-new-cluster instead)"
 }
 
 // showOthers prints one line for each other host.
@@ -407,7 +407,7 @@ func (r *recovery) showOthers() {
 		case !m.IsUp():
 			r.Printf("  %s: does not respond", m)
 		case m.PeerStatus == nil:
-			r.Printf("  %s: runs etcd or an older kvd in cluster %s, and does not report the end of its log", m, m.Report.Cluster)
+			r.Printf("  %s: runs etcd in cluster %s, and does not report the end of its log", m, m.Report.Cluster)
 		default:
 			r.Printf("  %s: runs in cluster %s, and its log ends at %s", m, m.Report.Cluster, m.PeerStatus.Log)
 		}

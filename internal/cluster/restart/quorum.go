@@ -166,7 +166,7 @@ func (c *Coordinator) membershipObstacle(s survey.Cluster) (kind symptom.Kind, a
 	case self.Learner:
 	case vacancy.Phase == survey.Open:
 		return symptom.VoterMissing, vacancy.String()
-	// The learner may replace a voter whose removal has left no record, as that by an older command.
+	// The learner may replace a voter whose removal has left no record, as that by "kvctl member remove".
 	case len(s.Members.Voters()) == 2 && len(joining) > 0 && len(s.Removed) > 0:
 		return symptom.RestartBlocked, fmt.Sprintf(`the learner at %s to join (if it will not, run "kvctl member remove %s")`,
 			strings.Join(joining[0].PeerURLs, ","), joining[0].ID)

@@ -259,7 +259,7 @@ func (all Members) Newest(cluster member.ClusterID, own peer.LogEnd) (newest Mem
 		if !m.IsUp() || cluster != 0 && m.Report.Cluster != cluster {
 			continue
 		}
-		// An older version reports only its last applied entry. That entry is committed, so a log that
+		// Without a status, only the last applied entry is known. That entry is committed, so a log that
 		// does not reach it is worse, whatever its term.
 		end := peer.LogEnd{Term: own.Term, Index: m.Report.History.Applied.Index}
 		if m.PeerStatus != nil {

@@ -21,8 +21,7 @@ import (
 	"kvd/internal/state/member"
 )
 
-// DefaultPriority is the default of leader-priority. It is also the priority of a member that runs
-// etcd or an older kvd.
+// DefaultPriority is the default of leader-priority. It is also the priority of a member that runs etcd.
 const DefaultPriority = 1
 
 // Cluster is the result of a survey. It is a value without I/O, on which pure functions decide.
@@ -75,8 +74,7 @@ type Member struct {
 
 	// The following fields are set by a Surveyor.
 	ConnectedSince time.Time // when it connected to the observer; zero if it is not connected
-	// Role is what it last reported, even if it is down now. It is nil if RoleKnown is false, and for
-	// etcd and kvd up to 1.9.
+	// Role is what it last reported, even if it is down now. It is nil if RoleKnown is false, and for etcd.
 	Role         *rolling.Role
 	RoleKnown    bool
 	RestartState rolling.Member // its response to Surveyor.Ask; zero for etcd
@@ -84,7 +82,7 @@ type Member struct {
 
 	// The following fields are set by Probe.
 	Report     member.Report      // its own cluster ID and member list
-	PeerStatus *peer.MemberStatus // the end of its log; nil for etcd and kvd up to 1.9
+	PeerStatus *peer.MemberStatus // the end of its log; nil for etcd
 	HasQuorum  bool               // it has completed a linearizable read
 }
 
@@ -125,7 +123,7 @@ func (m Member) IsUnknown() bool { return m.Presence == Unknown }
 // IsReady returns m.Ready.
 func (m Member) IsReady() bool { return m.Ready }
 
-// IsLegacy reports whether the member is known to run etcd or kvd up to 1.9, which report no role.
+// IsLegacy reports whether the member is known to run etcd, which reports no role.
 func (m Member) IsLegacy() bool { return m.RoleKnown && m.Role == nil }
 
 // IsSpare reports whether the member is a learner that waits for autopilot to promote it.
@@ -145,8 +143,7 @@ func (m Member) Priority() uint {
 	return m.Role.Priority
 }
 
-// ReportsConnections reports whether the member has told the observer to whom it is connected. etcd
-// and kvd up to 1.7 do not.
+// ReportsConnections reports whether the member has told the observer to whom it is connected. etcd does not.
 func (m Member) ReportsConnections() bool { return m.RestartState.Process != "" }
 
 // Linked reports whether two members are connected to each other, according to those of them that

@@ -45,7 +45,7 @@ func TestMembershipDeterminesThePhaseOfARecord(t *testing.T) {
 }
 
 func TestRecordsAreValidTTLsThatOlderVersionsReadCorrectly(t *testing.T) {
-	// kvd 1.11.3 grants this TTL before it removes a third voter.
+	// This is the stored format: autopilot grants this TTL before it removes a third voter.
 	if got := SpareRecord([]member.ID{2, 1}); got != 1<<30+365837882 {
 		t.Errorf("the record of a spare is %d", got)
 	}

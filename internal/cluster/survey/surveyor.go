@@ -34,7 +34,7 @@ type Replica interface {
 // Peers is the surveyor's interface to the other members. All methods are safe for concurrent use.
 type Peers interface {
 	// State returns the state of a member, which may be the local one, after a linearizable read there.
-	// For etcd and kvd up to 1.7, it only performs that read, and returns the zero value.
+	// For etcd, it only performs that read, and returns the zero value.
 	State(ctx context.Context, m member.Member) (rolling.Member, error)
 	// ActiveSince returns the time at which a member connected, or zero if it is not connected.
 	ActiveSince(id member.ID) time.Time

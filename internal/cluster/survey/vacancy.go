@@ -24,9 +24,6 @@ const (
 //
 //	spareBase + a checksum of the voters that remain   a spare replaces an ordinary voter
 //	fieldBase + bit fields                             every other vacancy
-//
-// kvd 1.10 and 1.11 use the first encoding, so their autopilot completes such a replacement.
-// It treats the second encoding as a stale checksum, and deletes the record.
 type Record int64
 
 const (
@@ -123,7 +120,7 @@ func (c Cluster) Vacancy() Vacancy {
 }
 
 // unrecordedVacancy recognizes a replacement by the ID of its learner, if it has left an even number of
-// voters. kvd 1.10 and 1.11 make no record, and a later replacement takes the place of an earlier record.
+// voters. The record is missing if an alarm prevented it, or if that of a later replacement has taken its place.
 func (c Cluster) unrecordedVacancy() Vacancy {
 	isEven := len(c.Members.Voters())%2 == 0
 	for _, m := range c.Members {

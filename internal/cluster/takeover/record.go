@@ -94,7 +94,7 @@ func readRecord() (*record, error) {
 	if r.Format != recordFormat {
 		return nil, fmt.Errorf("%s has format %d, but this kvd reads format %d; upgrade kvd", recordPath, r.Format, recordFormat)
 	}
-	// kvd up to 1.12.1 does not write these fields.
+	// A record from kvd 1.12.1 or earlier lacks these fields.
 	r.Installed = r.Installed || r.Complete
 	r.EtcdConfig = cmp.Or(r.EtcdConfig, r.Files[config.DefaultFile])
 	return r, nil

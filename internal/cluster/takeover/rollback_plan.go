@@ -153,7 +153,7 @@ func (f *rollbackFacts) observeRunning(ctx context.Context, c command, cc *clust
 		return unhealthy(err)
 	}
 	f.clusterVersion = member.ReleaseLine(own.Cluster)
-	// kvd up to 1.11 keeps no service record, and a copy of a running member is recent only for a moment.
+	// The service record may be missing, and a copy of a running member is recent only for a moment.
 	if paths := pathsOf(f.kvd); !datadir.Held(paths.Own) {
 		return fmt.Errorf("kvd does not use the data in %s, which etcd would get; %s", paths.Data, servicerecord.CopyRemedy)
 	}

@@ -184,7 +184,7 @@ func read(dir string) (record, error) {
 	if err != nil {
 		return record{}, fmt.Errorf("cannot read where this service's data was: %w; if it has none, run %s", err, shell.Cite("rm", path))
 	}
-	// On an overlay, 1.12.0 and 1.12.1 record the database as its own mount point.
+	// On an overlay, a record from kvd 1.12 has the database as its own mount point.
 	if r.Database.Mount == r.Database.Path && isBelowOverlay(r.Database.Path, r.WAL.Mount) {
 		r.Database.Mount = r.WAL.Mount
 	}

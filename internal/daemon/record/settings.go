@@ -105,8 +105,7 @@ func isStandalone(c *config.Config) bool {
 }
 
 // checkUnconfigured returns an error if the service has no settings at all, although "kvd takeover" or
-// "kvd cluster" has set it up. It needs no record, because kvd up to 1.11 keeps none, and its package
-// deletes the record's directory in a purge.
+// "kvd cluster" has set it up. It needs no record, because a host may have data from before there were records.
 func checkUnconfigured(dir string, c *config.Config) error {
 	if len(c.Sources()) > 0 {
 		return nil

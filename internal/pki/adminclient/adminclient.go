@@ -14,7 +14,7 @@ import (
 	"kvd/internal/pki/parentca"
 )
 
-// NotSignerPrefix begins the response of a member that does not have the CA keys. Released versions of kvctl match
+// NotSignerPrefix begins the response of a member that does not have the CA keys. The previous release's kvctl matches
 // this text, so it must not change.
 const NotSignerPrefix = "this host does not hold the cluster's authority"
 

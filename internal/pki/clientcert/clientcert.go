@@ -2,8 +2,8 @@
 // built-in CA: the format of their serial numbers, and the schedule and protocol of their renewal.
 //
 // A serial number has 20 bytes: 11 random ones, a byte of flags, and the KeyID. Serial numbers already travel in
-// the signers' records and in revocation lists, so older members preserve this information without knowing of it.
-// Those that kvd 1.13 and earlier issued have 16 random bytes.
+// the signers' records and in revocation lists, so those need no further field.
+// A stored certificate from kvd 1.13 or earlier has 16 random bytes.
 package clientcert
 
 import (

@@ -204,8 +204,7 @@ func (c *Client) DowngradeEnabled(ctx context.Context, url string) (bool, error)
 	return enabled, nil
 }
 
-// TokensInUse returns a member's record of the tokens in use, which the caller must verify. It fails
-// for etcd and kvd up to 1.11.
+// TokensInUse returns a member's record of the tokens in use, which the caller must verify. It fails for etcd.
 func (c *Client) TokensInUse(ctx context.Context, urls []string) ([]byte, error) {
 	return tryURLs(ctx, urls, func(url string) ([]byte, error) {
 		response, err := c.request(ctx, http.MethodGet, url, tokensInUsePath, nil, nil, maxResponseBytes)

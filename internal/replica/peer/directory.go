@@ -255,7 +255,7 @@ func (d *directory) queryAll(ctx context.Context, urls []string) (responses []ad
 	return responses, others
 }
 
-// query asks the server at a URL which member it is. etcd and kvd 1.9 tell only their cluster.
+// query asks the server at a URL which member it is. etcd tells only its cluster.
 func (d *directory) query(ctx context.Context, url string) (r addressResponse, err error) {
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url+addressPath, nil)
 	if err != nil {
@@ -344,7 +344,7 @@ func (l *links) admitInstance(w http.ResponseWriter, r *http.Request, p *peer) b
 		return false
 	}
 	instance, err := strconv.ParseUint(r.Header.Get(headerInstance), 16, 64)
-	if p == nil || err != nil { // etcd and kvd 1.9 do not identify their processes.
+	if p == nil || err != nil { // etcd does not identify its processes.
 		return true
 	}
 	original := p.instances.originalOf(address.Instance(instance), func() string {

@@ -81,7 +81,7 @@ func (c *Client) AwaitsRejoin(ctx context.Context, url string) bool {
 const pinPath = "/kvd/pin-leader/"
 
 // PinLeader tells the member at urls that move-leader has chosen a leader. The error wraps
-// errors.ErrUnsupported if that member runs etcd or an older kvd.
+// errors.ErrUnsupported if that member runs etcd.
 func (c *Client) PinLeader(ctx context.Context, urls []string, leader member.ID) error {
 	_, err := c.kvdRequest(ctx, http.MethodPost, member.Member{PeerURLs: urls}, pinPath+leader.String(), nil)
 	return err
@@ -99,7 +99,7 @@ func HandlePins(mux *http.ServeMux, pin func(leader member.ID)) {
 	})
 }
 
-// memberStatusPath is the endpoint at which a member returns its MemberStatus. Only kvd 1.10 and later has it.
+// memberStatusPath is the endpoint at which a member returns its MemberStatus. etcd lacks it.
 const memberStatusPath = "/kvd/standing"
 
 // LogEnd identifies the last entry of a Raft log.
@@ -118,14 +118,14 @@ func (e LogEnd) String() string { return fmt.Sprintf("entry %d of term %d", e.In
 // MemberStatus is what the recovery commands and the backup need to know about a running member, in addition to its
 // member list. A member returns it even if it has no quorum.
 type MemberStatus struct {
-	Member    member.ID   `json:"member,omitempty"` // 0 for kvd up to 1.11
+	Member    member.ID   `json:"member,omitempty"`
 	HasLeader bool        `json:"has-leader"`
 	Log       LogEnd      `json:"log"`
-	Removed   []member.ID `json:"removed,omitempty"` // the members that its cluster has removed; kvd up to 1.11 omits them
+	Removed   []member.ID `json:"removed,omitempty"` // the members that its cluster has removed
 	Backup    []string    `json:"backup,omitempty"`  // the member's backup targets
 	// EncryptsBackup is true if the member has the option backup-key-file.
 	EncryptsBackup bool `json:"encrypts-backup,omitempty"`
-	// BytesInUse is the size of the member's database without its free pages. kvd up to 1.13 omits it.
+	// BytesInUse is the size of the member's database without its free pages.
 	BytesInUse int64 `json:"bytes-in-use,omitempty"`
 }
 
@@ -137,7 +137,7 @@ func (q *queries) memberStatus(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// MemberStatus returns the status of the member at url. It fails for etcd and for kvd up to 1.9.
+// MemberStatus returns the status of the member at url. It fails for etcd.
 func (c *Client) MemberStatus(ctx context.Context, url string) (s MemberStatus, err error) {
 	response, err := c.request(ctx, http.MethodGet, url, memberStatusPath, nil, nil, maxResponseBytes)
 	if err != nil {
@@ -153,7 +153,7 @@ func (c *Client) MemberStatus(ctx context.Context, url string) (s MemberStatus, 
 // requests or cancels its restart.
 const restartPath = "/kvd/restart"
 
-// errNoCoordinator means that a member runs etcd or kvd up to 1.7.
+// errNoCoordinator means that a member runs etcd.
 var errNoCoordinator = errors.New("the member does not support this request")
 
 // Restarts is a member's restart coordinator.
@@ -188,7 +188,7 @@ func (q *queries) restart(w http.ResponseWriter, r *http.Request) {
 }
 
 // RestartState asks a member for the state of its restart coordinator, which includes a linearizable
-// read. For etcd and kvd up to 1.7, it only performs such a read there, and returns the zero value.
+// read. For etcd, it only performs such a read there, and returns the zero value.
 func (c *Client) RestartState(ctx context.Context, url string, cluster member.ClusterID) (state rolling.Member, err error) {
 	body, err := c.restartRequest(ctx, http.MethodGet, url, cluster, nil)
 	if errors.Is(err, errNoCoordinator) {

@@ -107,7 +107,7 @@ func (c *Client) ExchangeSides(ctx context.Context, url string, own Side) (their
 	case response.status == http.StatusServiceUnavailable:
 		return theirs, response.unexpected()
 	}
-	// The server belongs to another cluster, or runs etcd or kvd up to 1.11. All of them serve the
+	// The server belongs to another cluster, or runs etcd. Both serve the
 	// downgrade status with a linearizable read.
 	_, readErr := c.DowngradeEnabled(ctx, url)
 	r, err := c.Report(ctx, url)

@@ -14,7 +14,7 @@ type Change struct {
 	Member  Member // complete for an addition or an update; otherwise only ID is set
 	Promote bool   // the addition promotes a learner to a voter
 	// MaxLearners is the learner limit that the proposer chose for this addition. It is 0 in
-	// entries from etcd and from kvd up to 1.8.
+	// entries from etcd, and in stored entries from kvd up to 1.8.
 	MaxLearners int
 }
 

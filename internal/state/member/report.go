@@ -10,10 +10,9 @@ import (
 type Report struct {
 	Cluster ClusterID
 	Members []Member
-	History History // zero if the sender is etcd, or kvd up to 1.4
-	Token   ID      // TokenDigest of the sender's token; 0 if the sender is etcd, or kvd up to 1.4
-	// MaxLearners is the sender's max-learners setting. It is nil if the sender is etcd, or kvd up
-	// to 1.8.
+	History History // zero if the sender is etcd
+	Token   ID      // TokenDigest of the sender's token; 0 if the sender is etcd
+	// MaxLearners is the sender's max-learners setting. It is nil if the sender is etcd.
 	MaxLearners *int
 }
 

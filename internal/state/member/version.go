@@ -55,7 +55,7 @@ func (v Version) Line() Version { return Version{Major: v.Major, Minor: v.Minor}
 // Program describes the server that a member runs.
 type Program struct {
 	Version string // the etcd version that it reports
-	Kvd     bool   // false for etcd, and for kvd up to 1.4, which does not identify itself
+	Kvd     bool   // false for etcd
 }
 
 // Held reports whether v is a cluster version that only an operator raises; see etcdversion.Held.

@@ -21,7 +21,7 @@ import (
 // process ID and user ID, so a member can act only on its own unit.
 //
 // The request is one line. The response is text for the operator, followed by the line responseOK
-// if the request succeeded. Running members of every version since 1.8 rely on this protocol.
+// if the request succeeded. During an upgrade, members of the previous release rely on this protocol.
 const (
 	restartSocket      = "/run/kvd-restart.sock"
 	restartSocketOwner = "kvd"

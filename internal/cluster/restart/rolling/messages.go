@@ -31,8 +31,7 @@ type Member struct {
 	ID     uint64 `json:"id"`
 	Name   string `json:"name"`
 	Leader bool   `json:"leader"`
-	// Process identifies the member's process. It is empty if the member does not respond, or runs
-	// etcd or a kvd older than 1.8.
+	// Process identifies the member's process. It is empty if the member does not respond, or runs etcd.
 	Process string `json:"process,omitempty"`
 	// Unavailable is the reason why the member does not count toward quorum. It is empty if the
 	// member counts.
@@ -50,7 +49,7 @@ type Member struct {
 	Wait       Wait `json:"wait"`    // of the pending restart
 	// Note, if set, explains why the restart does not wait for the other members.
 	Note string `json:"note,omitempty"`
-	// Role is nil if the member does not respond, or runs etcd or a kvd older than 1.10.
+	// Role is nil if the member does not respond, or runs etcd.
 	Role *Role `json:"role,omitempty"`
 	// AbsentRoles holds the last known Role of the members that this member is not connected to. A member
 	// that has joined since, or was down when they last reported, has no other way to learn them.

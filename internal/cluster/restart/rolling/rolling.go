@@ -66,7 +66,7 @@ func checkRestartable(members []Member) error {
 		case m.Process == "" && m.Unavailable != "":
 			errs = append(errs, fmt.Errorf("%s %s: start it or remove it first", m.Name, m.Unavailable))
 		case m.Process == "":
-			errs = append(errs, fmt.Errorf("%s runs etcd or a kvd older than 1.8, which cannot be restarted remotely", m.Name))
+			errs = append(errs, fmt.Errorf("%s runs etcd, which cannot be restarted remotely", m.Name))
 		case !m.Supervised:
 			errs = append(errs, fmt.Errorf("%s does not run as a systemd service, so nothing would start it again", m.Name))
 		}

@@ -66,7 +66,7 @@ func (s Surveyor) stateAt(ctx context.Context, url string) (rolling.Member, erro
 	if err != nil || state.Process != "" {
 		return state, err
 	}
-	// etcd and kvd up to 1.7 have not checked the cluster ID in that request.
+	// etcd has not checked the cluster ID in that request.
 	report, err := s.Peers.Report(ctx, url)
 	if err == nil && report.Cluster != s.Cluster {
 		err = fmt.Errorf("%s belongs to cluster %s", url, report.Cluster)

@@ -19,7 +19,7 @@ import (
 )
 
 // Instance identifies one run of a member's process. Two instances that respond under one member ID
-// at the same time are a member and its clone. Zero stands for etcd and for kvd 1.9 or older.
+// at the same time are a member and its clone. Zero stands for etcd.
 type Instance uint64
 
 // Response is what a server said about itself when it was asked at URL.
@@ -265,7 +265,7 @@ func (o Observations) suspicion() string {
 	self, _ := o.self()
 	switch r, found := o.registeredResponse(self); {
 	case found && r.Instance == 0:
-		return fmt.Sprintf("a member that runs etcd or kvd 1.9 or older responds at %s, where this one is registered", r.URL)
+		return fmt.Sprintf("a member that runs etcd responds at %s, where this one is registered", r.URL)
 	case found && r.Instance != o.Instance:
 		return fmt.Sprintf("another process with this member's ID, but with older data, responds at %s", r.URL)
 	}

@@ -78,7 +78,7 @@ func (o Observations) decidePublication(self member.Member, d *Decision) {
 			d.State = notice.Blocked
 		}
 		d.Text = fmt.Sprintf("no member reaches this one at %s, where it is registered, or at %s, which it advertises; "+
-			"check the firewall and initial-advertise-peer-urls; if it has moved and the others run etcd or kvd 1.9 or older, "+
+			"check the firewall and initial-advertise-peer-urls; if it has moved and the others run etcd, "+
 			"run \"kvctl member update %s --peer-urls=%[2]s\"", list(self.PeerURLs), list(o.Configured), o.Self)
 	}
 }
@@ -130,8 +130,8 @@ func (o Observations) describeSearch(self member.Member, hints map[member.ID]str
 	text += "; it has not found " + strings.Join(missing, ", ")
 	for _, r := range o.Responses {
 		if _, registered := o.registeredAt([]string{r.URL}); o.inCluster(r) && r.Instance == 0 && !registered {
-			return notice.Blocked, text + fmt.Sprintf("; the member at %s runs etcd or kvd 1.9 or older, "+
-				"which cannot follow a move without a quorum; run this version of kvd there", r.URL)
+			return notice.Blocked, text + fmt.Sprintf("; the member at %s runs etcd, "+
+				"which cannot follow a move without a quorum; run kvd there", r.URL)
 		}
 	}
 	if o.Running < SearchTime {

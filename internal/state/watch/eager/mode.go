@@ -27,8 +27,8 @@ const MarkedID = -2
 const ProxyAgent = "kvd-proxy/"
 
 // ModeOf returns a stream's mode, given a function that looks up its metadata. A proxy gets no
-// notifications unless it asks for them, because the proxies of kvd 1.14 and earlier would take them
-// for responses.
+// notifications unless it asks for them, because it would otherwise take them for responses. The proxy
+// of 1.15.0 does not send Off.
 func ModeOf(ctx context.Context, metadata func(ctx context.Context, key string) []string) Mode {
 	values := metadata(ctx, Key)
 	agents := metadata(ctx, "user-agent")
