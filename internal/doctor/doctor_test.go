@@ -446,7 +446,7 @@ func TestAMemberThatIsTooOldForARollingUpgradeIsNamed(t *testing.T) {
 		{"1.15.0", "1.14.0", "1.15.1"}:    "warning m2 runs kvd 1.14.0",
 		{"2.0.0-dev", "1.15.0", "1.9.0"}:  "problem m3 runs kvd 1.9.0",
 	} {
-		e := healthy(3)
+		e := healthyExamination(3)
 		for i, version := range versions {
 			e.Members[i].metrics.kvdVersion = version
 		}

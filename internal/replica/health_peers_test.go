@@ -35,10 +35,8 @@ func TestHungFollowerRespondsOnlyWhereItPreventsNoElection(t *testing.T) {
 		leader   healthReport
 		isSilent bool
 	}{
-		"etcd, or an older kvd that misses a voter": {0, true},
-		"an older kvd with working disks":           {newHealthReport(time.Millisecond), true},
-		"an older kvd in a shared stall":            {newHealthReport(2 * time.Second), false},
-		"a leader that can ignore the response":     {walWorking, false},
+		"etcd":                                  {0, true},
+		"a leader that can ignore the response": {walWorking, false},
 	} {
 		p := peerHealth{
 			raftState: &raftState{core: &Core{self: 2, leader: 1}}, election: time.Second, own: walHung,

@@ -304,10 +304,10 @@ func TestSpareReplacesAVoterThatDoesNotFinishItsRejoin(t *testing.T) {
 		change func(*model)
 		action action
 	}{
-		"it dies":                   {func(m *model) { m.setUp(e, false) }, actionWait},
-		"it never receives data":    {func(m *model) { m.at(e).Ready = false }, actionNone},
-		"it is not promoted":        {func(*model) {}, actionNone},
-		"an older kvd has begun it": {func(m *model) { m.loseRecord() }, actionNone},
+		"it dies":                {func(m *model) { m.setUp(e, false) }, actionWait},
+		"it never receives data": {func(m *model) { m.at(e).Ready = false }, actionNone},
+		"it is not promoted":     {func(*model) {}, actionNone},
+		"its record is lost":     {func(m *model) { m.loseRecord() }, actionNone},
 	} {
 		t.Run(name, func(t *testing.T) {
 			m := newModel()
