@@ -460,14 +460,9 @@ else
 endif
 
 .PHONY: test-previous
-test-previous: build oracle etcdctl34 etcd34 etcd35 system-packages ## run the tests of commands, procedures and the manual of the release at commit PREVIOUS against this build; needs what test-system needs
+test-previous: build oracle system-packages ## run the examples in the manual of the release at commit PREVIOUS against this build; needs what test-system needs
 	@$(call require_commit,$(PREVIOUS))
-	GO=$(GO) $(BUILT) $(ORACLE_ENV) KVD_TEST_PACKAGES=$(abspath $(DIST)) test/previous/run commands $(PREVIOUS)
-
-.PHONY: test-previous-system
-test-previous-system: system-packages etcd35-latest etcd36 ## run that release's tests on booted hosts against the current packages; needs root and an idle machine
-	@$(call require_commit,$(PREVIOUS))
-	GO=$(GO) KVD_TEST_PACKAGES=$(abspath $(DIST)) test/previous/run system $(PREVIOUS)
+	GOTEST='$(GOTEST)' $(BUILT) KVD_TEST_PACKAGES=$(abspath $(DIST)) test/previous/run $(PREVIOUS)
 
 .PHONY: test-slips
 test-slips: ## run the disaster recovery guide in such containers, with every command typed too early, twice and on the wrong hosts

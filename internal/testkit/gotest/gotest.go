@@ -1,8 +1,6 @@
 // Package gotest runs "go test", and also fails if a test was skipped unexpectedly or if no test ran.
 // CI uses it, so that a missing program or a mistyped pattern cannot pass as success. A skip is
 // expected if testkit.SkipExpected caused it.
-//
-// Compare applies the same rules to the tests of an earlier release, some of which are expected to fail.
 package gotest
 
 import (
