@@ -9,13 +9,13 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/api/usage"
+	"kvd/internal/base/bytesize"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/client/browse"
 )
@@ -112,17 +112,17 @@ func parseLimits(args []string, prefix string) (limits []usage.Limit, err error)
 		if slices.ContainsFunc(limits, l.SameSubject) {
 			return nil, fmt.Errorf("%s is given twice", kind)
 		}
-		n, err := strconv.ParseUint(value, 10, 63)
 		if l.Kind == usage.Bytes {
-			n, err = humanize.ParseBytes(value)
+			l.Value, err = bytesize.Parse(value)
+		} else {
+			l.Value, err = strconv.ParseInt(value, 10, 64)
 		}
 		switch {
 		case value == "none":
 			l.Value = apiclient.NoLimit
-		case err != nil || n > math.MaxInt64:
-			return nil, fmt.Errorf("%q: the value must be a whole number or none; bytes also accepts a size such as 1GiB", arg)
-		default:
-			l.Value = int64(n)
+		case err != nil || l.Value < 0:
+			return nil, fmt.Errorf("%q: the value must be a whole number without separators, or none; "+
+				"bytes also accepts a size such as 500MB or 1.5GiB", arg)
 		}
 		limits = append(limits, l)
 	}

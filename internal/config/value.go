@@ -9,8 +9,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
-	"unicode"
 
+	"kvd/internal/base/bytesize"
 	"kvd/internal/base/textfile"
 )
 
@@ -99,37 +99,18 @@ type size struct {
 }
 
 func (z size) set(s string) error {
-	n, err := strconv.ParseInt(s, 0, 64)
-	if err != nil && errors.Is(err, strconv.ErrRange) {
-		return errRange
+	n, err := strconv.ParseInt(s, 0, 64) // etcd's flags accept Go's base prefixes.
+	if errors.Is(err, strconv.ErrSyntax) {
+		n, err = bytesize.Parse(s)
 	}
 	if err != nil {
-		if n, err = withUnit(s); err != nil {
-			return err
-		}
+		return numberError(err)
 	}
 	if n < 0 && !z.signed {
 		return errParse
 	}
 	*z.to = n
 	return nil
-}
-
-func withUnit(s string) (int64, error) {
-	digits := strings.TrimRightFunc(s, unicode.IsLetter)
-	unit := map[string]float64{
-		"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40,
-		"KB": 1e3, "kB": 1e3, "MB": 1e6, "GB": 1e9, "TB": 1e12, "B": 1,
-	}[s[len(digits):]]
-	n, err := strconv.ParseFloat(strings.TrimSpace(digits), 64)
-	if err != nil || unit == 0 {
-		return 0, errParse
-	}
-	n *= unit
-	if math.Abs(n) >= math.MaxInt64 {
-		return 0, errRange
-	}
-	return int64(n), nil
 }
 func (z size) text() string { return strconv.FormatInt(*z.to, 10) }
 func (size) want() string   { return `bytes, or a size such as "2GiB"` }
