@@ -3,11 +3,11 @@ package main
 import (
 	"context"
 	"fmt"
-	"os"
+	"io"
 	"os/exec"
-	"path/filepath"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -19,7 +19,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/api/credential"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/testkit"
 	"kvd/internal/testkit/fakeetcd"
@@ -149,47 +148,77 @@ func TestExpiredServerCertificateIsNamedWithoutATerminal(t *testing.T) {
 type passwordMember struct {
 	fake
 	password string
+	logins   atomic.Int32
 }
 
 func (m *passwordMember) Authenticate(_ context.Context, r *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
+	m.logins.Add(1)
 	if r.Password != m.password {
 		return nil, rpctypes.ErrGRPCAuthFailed
 	}
 	return &pb.AuthenticateResponse{Token: "t"}, nil
 }
 
-func TestPasswordFileThatAMemberAcceptsLogsIn(t *testing.T) {
-	logIn := func(password, input string) result {
-		address := fakeetcd.Start(t, &passwordMember{password: password}).Addr
-		return runWith(nil, input, []string{"put", "a", "b", "--user=root", "--endpoints=" + address})
+func TestPipedPasswordHasOneReading(t *testing.T) {
+	logIn := func(password, input string) (result, int32) {
+		m := &passwordMember{password: password}
+		r := runWith(nil, input, []string{"put", "a", "b", "--user=root", "--endpoints=" + fakeetcd.Start(t, m).Addr})
+		return r, m.logins.Load()
 	}
-	path := filepath.Join(t.TempDir(), "password")
-	for _, text := range []string{
-		"pw", "pw\r\n\r\n", "pw \n", "\tpw\n", "pw\u00a0\n", "\ufeffpw\r\n",
-		"\xff\xfep\x00w\x00", "\xff\xfep\x00\n\x4e\r\x00\n\x00", "\xfe\xff\x00p\x4e\n\x00w\x00\n",
-	} {
-		testkit.Must(t, os.WriteFile(path, []byte(text), 0o600))
-		if r := logIn(testkit.Value(credential.ReadPassword(path))(t), text); r.code != 0 || r.errs != "" {
-			t.Errorf("%q: %+v", text, r)
+	for _, input := range []string{"pw", "pw\r\n\r\n", " pw \n", "pw\u00a0\n", "\ufeffpw\r\n"} {
+		if r, logins := logIn("pw", input); r.code != 0 || r.errs != "" || logins != 1 {
+			t.Errorf("%q: %d logins, %+v", input, logins, r)
 		}
 	}
-	for input, password := range map[string]string{" pw \n": "pw", "\ufeffpw\n": "\ufeffpw"} {
-		if r := logIn(password, input); r.code != 0 {
-			t.Errorf("%q is no longer read as etcdctl reads it: %+v", input, r)
+	if r, logins := logIn("pw ", "pw \n"); r.code != cli.ExitBadConnection || logins != 1 {
+		t.Errorf("with a space in the stored password: %d logins, %+v", logins, r)
+	}
+	for _, input := range []string{"\xff\xfep\x00w\x00\r\x00\n\x00", "\xfe\xff\x00p\x00w\x00\n", "p\x00w\x00"} {
+		r, _ := logIn("pw", input)
+		testkit.Contains(t, r.errs, "UTF-16")
+	}
+}
+
+func TestPasswordInAVariableIsSentAsItIs(t *testing.T) {
+	logIn := func(stored, given string) result {
+		address := fakeetcd.Start(t, &passwordMember{password: stored}).Addr
+		return runWith([]string{"KVCTL_PASSWORD=" + given}, "", []string{"put", "a", "b", "--user=root", "--endpoints=" + address})
+	}
+	for _, password := range []string{" pw ", "\ufeffpw"} {
+		if r := logIn(password, password); r.code != 0 {
+			t.Errorf("%q: %+v", password, r)
 		}
 	}
-	if r := logIn("other", "pw \n"); r.code != cli.ExitBadConnection {
-		t.Errorf("with a wrong password: %+v", r)
+	for given, cause := range map[string]string{"\ufeffpw": "byte order mark", "pw\r": "carriage return", "\xff\xfepw\r": "UTF-16"} {
+		testkit.Contains(t, logIn("pw", given).errs, cause)
+	}
+}
+
+// Otherwise the file that has set a password would not log in.
+func TestNewPasswordIsReadLikeThatOfALogin(t *testing.T) {
+	for _, interactive := range []bool{false, true} {
+		read := func(line string) (string, error) {
+			p := &program{in: strings.NewReader(line + line), out: io.Discard}
+			return p.readNewPassword("ann", interactive)
+		}
+		if password, err := read("\ufeffpw\r\n"); password != "pw" {
+			t.Errorf("got %q and the error %v", password, err)
+		}
+		_, err := read("\xff\xfep\x00w\x00\r\x00\n\x00")
+		testkit.Contains(t, fmt.Sprint(err), "UTF-16")
 	}
 }
 
 // The container guide passes the file to "kvd member rejoin" in this way.
 func TestPasswordFileLogsInThroughAShellVariable(t *testing.T) {
 	address := fakeetcd.Start(t, &passwordMember{password: "pw "}).Addr
-	for _, text := range []string{"pw \n", "pw \r\n", "\ufeffpw \r\n\r\n", "\xff\xfep\x00w\x00 \x00\r\x00\n\x00"} {
+	for _, text := range []string{"pw \n", "pw \r\n", "\ufeffpw \r\n\r\n"} {
 		cat := exec.CommandContext(t.Context(), "sh", "-c", `printf %s "$(cat)"`)
 		cat.Stdin = strings.NewReader(text)
 		t.Setenv(apiclient.PasswordVariable, string(testkit.Value(cat.Output())(t)))
 		testkit.Value(apiclient.Credentials{User: "root"}.Dial(t.Context(), []string{address}))(t).Close()
 	}
+	t.Setenv(apiclient.PasswordVariable, "\xff\xfepw \r") // The shell drops the zero bytes of UTF-16.
+	_, err := apiclient.Credentials{User: "root"}.Dial(t.Context(), []string{address})
+	testkit.Contains(t, fmt.Sprint(err), apiclient.PasswordVariable, "UTF-16")
 }

@@ -39,7 +39,6 @@ type program struct {
 	silencedWarning *apiclient.LastWarning // nil unless the command has called silenceLog
 
 	// prepare sets these fields.
-	passwordLine          string // empty unless the password was read from in
 	hasExpiredCertificate bool
 	mayNameOtherCluster   bool // the endpoints are not yet known to belong to the local member's cluster
 

@@ -99,7 +99,6 @@ func (p *program) prepare(cmd *cobra.Command, views ...view) (*session, error) {
 	if err != nil {
 		return nil, err
 	}
-	s.ChoosePassword(p.passwordLine)
 	_, namesSocket := s.GivenSocket()
 	p.mayNameOtherCluster = !namesSocket && slices.ContainsFunc([]string{contextFlag, "endpoints", "discovery-srv"}, inherited.Changed)
 	if p.mayNameOtherCluster {

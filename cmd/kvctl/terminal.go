@@ -72,7 +72,7 @@ func (d *dataInput) passwordMayBeData() bool {
 // looks like the command's data and there is a terminal, it asks there instead.
 func (p *program) askPassword(prompt string) (string, error) {
 	if p.data == nil || terminal.IsTerminal(p.in) {
-		return p.readPassword(prompt)
+		return terminal.PromptPassword(prompt, p.in, p.out)
 	}
 	tty, err := os.OpenFile(p.tty, os.O_RDWR, 0)
 	if err != nil {
@@ -98,15 +98,9 @@ func (p *program) askPassword(prompt string) (string, error) {
 	return password, err
 }
 
-// readPassword reads a password from standard input, and keeps its line for Connector.ChoosePassword.
-func (p *program) readPassword(prompt string) (password string, err error) {
-	p.passwordLine, err = terminal.PromptSecretLine(prompt, p.in, p.out)
-	return strings.TrimSpace(p.passwordLine), err
-}
-
 // readLeadingPassword reads a password that precedes the data. See checkPasswordWasNotData.
 func (p *program) readLeadingPassword(prompt string) (string, error) {
-	password, err := p.readPassword(prompt)
+	password, err := terminal.PromptPassword(prompt, p.in, p.out)
 	p.data.password = cmp.Or(p.data.password, password) // A second login finds the input at its end.
 	return password, err
 }

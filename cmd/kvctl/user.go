@@ -15,6 +15,7 @@ import (
 	"kvd/internal/base/bounded"
 	"kvd/internal/base/shell"
 	"kvd/internal/base/terminal"
+	"kvd/internal/base/textfile"
 	"kvd/internal/client/apiclient"
 )
 
@@ -129,10 +130,11 @@ func (p *program) readNewPassword(user string, interactive bool) (password strin
 		if bounded.IsTooLarge(err) {
 			return "", fmt.Errorf("read the password: %w", err)
 		}
-		if err != nil || password == "" {
+		password, err = textfile.Password(password) // After any other error, the password is empty.
+		if err == nil && password == "" {
 			return "", fmt.Errorf("%w: no password on standard input", errEmptyPassword)
 		}
-		return password, nil
+		return password, err
 	}
 	password, err = terminal.PromptPassword(fmt.Sprintf("Password of %s: ", user), p.in, p.out)
 	if err != nil {

@@ -49,11 +49,7 @@ func ReadKeys(path string) (all Keys, err error) {
 	if err != nil {
 		return nil, fmt.Errorf("read the backup key file: %w", err)
 	}
-	// on failure, use the raw bytes: a comment may be in another encoding
-	if decoded, err := textfile.Decode(text); err == nil {
-		text = decoded
-	}
-	for line := range strings.Lines(string(text)) {
+	for line := range strings.Lines(string(textfile.Transcode(text))) {
 		line = strings.TrimSpace(line)
 		if line == "" || line[0] == '#' {
 			continue

@@ -1,7 +1,6 @@
 package config
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"strings"
@@ -153,7 +152,6 @@ func syntaxError(name string, data []byte, err error) Error {
 	if strings.Contains(message, "expected value but found") {
 		hint = "strings need quotes"
 	}
-	hint = cmp.Or(textfile.PasteHint(lineOf(data, parse.Position.Line)), hint)
 	return atFile(name, position{parse.Position.Line, max(1, parse.Position.Col)}).newError(parse.LastKey, message, hint)
 }
 

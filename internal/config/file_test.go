@@ -144,11 +144,12 @@ func TestFileEncodingsAndPastedTextAreHandled(t *testing.T) {
 		}
 	}
 	for file, want := range map[string]string{
-		"name = “n1”":                              "write straight quotes",
+		"name = “n1”":                              "“",
 		"name: “n1”":                               "write straight quotes",
 		"name = \"\xe4\"":                          "line 1 is not valid UTF-8 text",
-		"```toml\nname = \"a\"":                    "remove it",
-		"name =\u00a0\"a\"":                        "a no-break space",
+		"```toml\nname = \"a\"":                    "'`'",
+		"name =\u00a0\"a\"":                        `\u00a0`,
+		"n\x00a\x00m\x00e\x00":                     "UTF-16",
 		"peer-transport-security:\n\tcert-file: x": "YAML does not allow tabs",
 		"listen-peer-urls: 127.0.0.1:2380":         "write http://127.0.0.1:2380, or https:// for TLS",
 		"listen-peer-urls = \"localhost:1\"":       "write http://localhost:1",

@@ -68,6 +68,21 @@ func TestRootPasswordFileActsOnlyOnce(t *testing.T) {
 	requireOpen(t, start(t, flags(dir, passwordFlags(t, "first secret")...)...))
 }
 
+func TestMemberWithDataKeepsARootPasswordWithSpaces(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	d := start(t, flags(dir, passwordFlags(t, "secret")...)...)
+	root := testkit.Value(dialAsRoot(t, d, "secret"))(t)
+	testkit.Value(root.UserChangePassword(t.Context(), "root", "secret "))(t)
+	testkit.Must(t, d.stop(t))
+
+	args := flags(dir, passwordFlags(t, "secret \n")...)
+	if found := Validate(configured(t, args...)); len(found) > 0 {
+		t.Errorf("the check has found %v", found)
+	}
+	testkit.Value(dialAsRoot(t, start(t, args...), "secret "))(t)
+}
+
 func TestRootPasswordFileLeavesExistingAndRestoredDataAlone(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
@@ -141,6 +156,7 @@ func TestUnusableRootPasswordFileFailsAFirstStartWithoutQuorum(t *testing.T) {
 	for want, option := range map[string][]string{
 		"no such file": {"--initial-root-password-file=/missing"},
 		"is empty":     passwordFlags(t, "\n"),
+		"white space":  passwordFlags(t, "secret \n"),
 	} {
 		h := newThreeHosts(t)
 		if found := Validate(h.config(t, 0, option...)); !strings.Contains(fmt.Sprint(found), want) {

@@ -101,7 +101,7 @@ func ReadPassword(path string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	password, err := textfile.DecodeValue(data)
+	password, err := textfile.Password(string(textfile.Transcode(data)))
 	if err != nil {
 		return "", fmt.Errorf("%s: %w", path, err)
 	}
@@ -110,6 +110,8 @@ func ReadPassword(path string) (string, error) {
 		return "", fmt.Errorf("%s is empty; write the password to it", path)
 	case strings.ContainsAny(password, "\r\n"):
 		return "", fmt.Errorf("%s has several lines; it must contain only the password", path)
+	case password != strings.TrimSpace(password):
+		return "", fmt.Errorf("the password in %s begins or ends with white space, which a password prompt would drop; remove it", path)
 	case len(password) > maxPasswordBytes:
 		return "", fmt.Errorf("the password in %s exceeds %d bytes; use a shorter one", path, maxPasswordBytes)
 	}

@@ -88,6 +88,8 @@ func TestReadPasswordAcceptsFilesAsEditorsSaveThem(t *testing.T) {
 	}
 	for content, want := range map[string]string{
 		"": "is empty", "\ufeff \r\n": "is empty", "root\nsecret": "several lines", "secret\xe4": "UTF-8",
+		"secret \n": "white space", "\tsecret": "white space", "secret\u00a0": "white space",
+		"s\x00e\x00": "UTF-16", "\xff\xfes\x00e\x00\n": "UTF-16",
 		strings.Repeat("secret", 13): "72 bytes",
 	} {
 		if _, err := read(content); err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), "secret") {

@@ -11,17 +11,12 @@ import (
 	"golang.org/x/sys/unix"
 
 	"kvd/internal/base/bounded"
+	"kvd/internal/base/textfile"
 )
 
 // PromptPassword reads one line, with echo disabled if in is a terminal. Like etcdctl, it prints
-// the prompt to out, and removes the surrounding white space.
+// the prompt to out, and removes the surrounding white space. It also removes a byte order mark.
 func PromptPassword(prompt string, in io.Reader, out io.Writer) (string, error) {
-	line, err := PromptSecretLine(prompt, in, out)
-	return strings.TrimSpace(line), err
-}
-
-// PromptSecretLine is like PromptPassword, but returns the line as it was read, with its line break.
-func PromptSecretLine(prompt string, in io.Reader, out io.Writer) (string, error) {
 	fmt.Fprint(out, prompt)
 	defer fmt.Fprintln(out)
 	if f, ok := in.(*os.File); ok && IsTerminal(f) {
@@ -35,7 +30,8 @@ func PromptSecretLine(prompt string, in io.Reader, out io.Writer) (string, error
 	if err != nil {
 		return "", fmt.Errorf("read the password: %w", err)
 	}
-	return line, nil
+	password, err := textfile.Password(line)
+	return strings.TrimSpace(password), err
 }
 
 // disableEcho disables terminal echo until show is called. Echo is also restored if a signal
@@ -85,21 +81,10 @@ func readLine(in io.Reader) (string, error) {
 		n, err := in.Read(b)
 		line = append(line, b[:n]...)
 		switch {
-		case err == io.EOF || isWholeLine(line):
+		case err == io.EOF || bytes.HasSuffix(line, []byte("\n")):
 			return string(line), nil
 		case err != nil:
 			return "", err
 		}
 	}
-}
-
-// isWholeLine reports whether text ends with a line break, which takes two bytes after a UTF-16 byte order mark.
-func isWholeLine(text []byte) bool {
-	switch string(text[:min(len(text), 2)]) {
-	case "\xff\xfe":
-		return len(text)%2 == 0 && bytes.HasSuffix(text, []byte("\n\x00"))
-	case "\xfe\xff":
-		return len(text)%2 == 0 && bytes.HasSuffix(text, []byte("\x00\n"))
-	}
-	return bytes.HasSuffix(text, []byte("\n"))
 }

@@ -1,76 +1,57 @@
-// Package textfile decodes configuration files in the encodings that editors use, and diagnoses
-// stray characters that come from copying text from a web page.
+// Package textfile turns the files that users write into text.
 package textfile
 
 import (
 	"bytes"
-	"encoding/binary"
 	"errors"
 	"fmt"
+	"io"
 	"strings"
-	"unicode/utf16"
 	"unicode/utf8"
+
+	"golang.org/x/text/encoding"
+	"golang.org/x/text/encoding/unicode"
+	"golang.org/x/text/transform"
 )
 
-var errOddLength = errors.New("the file is UTF-16 text that ends in the middle of a character")
+func newDecoder() transform.Transformer {
+	return transform.Chain(unicode.BOMOverride(transform.Nop), encoding.UTF8Validator)
+}
 
 // Decode returns data as UTF-8 without a byte order mark. It converts UTF-16, as written on
 // Windows, if a byte order mark identifies it.
 func Decode(data []byte) ([]byte, error) {
-	var order binary.ByteOrder
-	switch {
-	case bytes.HasPrefix(data, []byte{0xff, 0xfe}):
-		order = binary.LittleEndian
-	case bytes.HasPrefix(data, []byte{0xfe, 0xff}):
-		order = binary.BigEndian
-	default:
-		data = bytes.TrimPrefix(data, []byte("\ufeff"))
-		number := 0
-		for line := range bytes.Lines(data) {
-			number++
-			if !utf8.Valid(line) || bytes.IndexByte(line, 0) >= 0 {
-				return nil, fmt.Errorf("line %d is not valid UTF-8 text; save the file as UTF-8", number)
-			}
-		}
-		return data, nil
+	text, _, err := transform.Bytes(newDecoder(), data)
+	if err != nil {
+		return nil, fmt.Errorf("line %d is not valid UTF-8 text; save the file as UTF-8", bytes.Count(text, []byte("\n"))+1)
 	}
-	if len(data)%2 != 0 {
-		return nil, errOddLength
+	return text, nil
+}
+
+// NewReader is like Decode for a stream. For invalid text, it fails with encoding.ErrInvalidUTF8.
+func NewReader(r io.Reader) io.Reader { return transform.NewReader(r, newDecoder()) }
+
+// Transcode is like Decode, but does not validate the text. It is for formats such as PEM, whose data is
+// ASCII and whose comments may be in any encoding.
+func Transcode(data []byte) []byte {
+	text, _, _ := transform.Bytes(unicode.BOMOverride(transform.Nop), data) // Only the validator can fail.
+	return text
+}
+
+// ErrPasswordEncoding explains a password that is not text.
+var ErrPasswordEncoding = errors.New("the password is in UTF-16 or another encoding; convert it to UTF-8")
+
+// Password returns the password in a line or a variable, without a byte order mark or final line breaks.
+// It rejects UTF-16, which neither a shell nor a reader of lines leaves intact.
+func Password(text string) (string, error) {
+	if strings.ContainsAny(text, "\x00\ufffd") { // U+FFFD also matches invalid UTF-8.
+		return "", ErrPasswordEncoding
 	}
-	units := make([]uint16, 0, len(data)/2)
-	for i := 2; i < len(data); i += 2 {
-		units = append(units, order.Uint16(data[i:]))
-	}
-	return []byte(string(utf16.Decode(units))), nil
+	return strings.TrimRight(string(Transcode([]byte(text))), "\r\n"), nil
 }
 
 // CurlyQuotes lists the characters that word processors and web pages substitute for " and '.
 const CurlyQuotes = "“”„‟‘’‚‛«»″"
-
-// PasteHint returns a hint if line contains a copy-and-paste artifact that parsers reject, and ""
-// otherwise.
-func PasteHint(line string) string {
-	switch {
-	case strings.Contains(line, "```"):
-		return "this line is a Markdown code fence that was copied with the text; remove it"
-	case strings.Contains(line, "\u00a0"):
-		return "the line contains a no-break space, probably copied from a web page; replace it with a regular space"
-	case strings.ContainsAny(line, CurlyQuotes):
-		return `write straight quotes: "`
-	}
-	return ""
-}
-
-// FirstPasteHint is like PasteHint for parsers that do not report a line. It returns the hint for
-// the first affected line that is not a comment, prefixed with a semicolon, or "" if there is none.
-func FirstPasteHint(data []byte) string {
-	for i, line := range strings.Split(string(data), "\n") {
-		if why := PasteHint(line); why != "" && !strings.HasPrefix(strings.TrimSpace(line), "#") {
-			return fmt.Sprintf("; line %d: %s", i+1, why)
-		}
-	}
-	return ""
-}
 
 // OneLine replaces control characters and invalid UTF-8 with spaces, so that text can be embedded
 // in a one-line comment.
@@ -81,11 +62,4 @@ func OneLine(text string) string {
 		}
 		return r
 	}, text)
-}
-
-// DecodeValue is like Decode for a file that holds one value, such as a password. It removes the final
-// line breaks, but no other white space.
-func DecodeValue(data []byte) (string, error) {
-	text, err := Decode(data)
-	return strings.TrimRight(string(text), "\r\n"), err
 }

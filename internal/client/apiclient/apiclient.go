@@ -12,19 +12,17 @@ package apiclient
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"os"
 	"strings"
 	"time"
-	"unicode/utf8"
 
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
 
 	"kvd/internal/base/bounded"
+	"kvd/internal/base/textfile"
 	"kvd/internal/transport/httpproxy"
 )
 
@@ -71,7 +69,10 @@ func (c Credentials) Dial(ctx context.Context, endpoints []string) (*clientv3.Cl
 	if c.User != "" {
 		name, secret, given := strings.Cut(c.User, ":")
 		if !given {
-			secret = os.Getenv(PasswordVariable)
+			var err error
+			if secret, err = textfile.Password(os.Getenv(PasswordVariable)); err != nil {
+				return nil, fmt.Errorf("%s: %w", PasswordVariable, err)
+			}
 		}
 		spec.Auth = &clientv3.AuthConfig{Username: name, Password: secret}
 	}
@@ -81,24 +82,10 @@ func (c Credentials) Dial(ctx context.Context, endpoints []string) (*clientv3.Cl
 	}
 	cfg.Context = ctx
 	client, err := Connect(*cfg)
-	isRejected := errors.Is(err, rpctypes.ErrAuthFailed) || err != nil && !utf8.ValidString(cfg.Password)
-	if plain := withoutFileMarks(cfg.Password); isRejected && plain != cfg.Password && plain != "" {
-		cfg.Password = plain
-		client, err = Connect(*cfg)
-	}
 	if err != nil {
-		return nil, fmt.Errorf("connect to %s: %w", strings.Join(endpoints, ", "), err)
+		return nil, fmt.Errorf("connect to %s: %w", strings.Join(endpoints, ", "), explainPassword(err, spec.Auth))
 	}
 	return client, nil
-}
-
-// withoutFileMarks removes what a shell's $(cat FILE) keeps of a password file, but a member does not: a byte order
-// mark and final carriage returns. The shell drops zero bytes, which turns UTF-16 into ASCII.
-func withoutFileMarks(password string) string {
-	for _, mark := range []string{"\ufeff", "\xff\xfe", "\xfe\xff"} {
-		password = strings.TrimPrefix(password, mark)
-	}
-	return strings.TrimRight(password, "\r\n")
 }
 
 // newClientConfig is like clientv3.NewClientConfig, which reads the TLS files without a limit.

@@ -56,7 +56,7 @@ func (c *Connector) Dial(log *zap.Logger, endpoints ...string) (*clientv3.Client
 	client, err := Connect(*cfg)
 	if err != nil {
 		// connecting includes the login, which --dial-timeout limits
-		return nil, c.ConnectFailed(c, err, spec.DialTimeout)
+		return nil, c.ConnectFailed(c, explainPassword(err, spec.Auth), spec.DialTimeout)
 	}
 	if c.Connected != nil {
 		if err := c.Connected(client); err != nil {

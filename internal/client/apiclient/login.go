@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"strings"
 	"sync"
@@ -12,7 +13,6 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
 
 	"kvd/internal/base/clock"
 	"kvd/internal/base/textfile"
@@ -75,22 +75,19 @@ func (c *Connector) LogsIn() bool {
 	return c.Spec.Auth != nil && c.Spec.Auth.Username != "" && c.Spec.Auth.Password != ""
 }
 
-// ChoosePassword resolves a line of input that can mean two passwords. etcdctl trims its white space, which gives the
-// password in c.Spec. A member decodes the line of a password file, and keeps its spaces. That password is used if the
-// cluster rejects etcdctl's.
-func (c *Connector) ChoosePassword(line string) {
-	decoded, err := textfile.DecodeValue([]byte(line))
-	if err != nil || decoded == "" || !c.LogsIn() || decoded == c.Spec.Auth.Password {
-		return
+// explainPassword adds the likely cause to the error of a login whose password a shell has copied from a file.
+func explainPassword(err error, auth *clientv3.AuthConfig) error {
+	switch {
+	case auth == nil:
+	case !utf8.ValidString(auth.Password): // It cannot even be sent.
+		return textfile.ErrPasswordEncoding
+	case !errors.Is(err, rpctypes.ErrAuthFailed):
+	case strings.HasPrefix(auth.Password, "\ufeff"):
+		return fmt.Errorf("%w; the password begins with a byte order mark; save its file without one", err)
+	case strings.HasSuffix(auth.Password, "\r"):
+		return fmt.Errorf("%w; the password ends with a carriage return; save its file with Unix line endings", err)
 	}
-	if utf8.ValidString(c.Spec.Auth.Password) { // Otherwise it cannot even be sent.
-		quiet := *c
-		quiet.Logger = zap.NewNop()
-		if _, err := LoginAtAny(c.Spec.Endpoints, quiet.LoginAt); !errors.Is(err, rpctypes.ErrAuthFailed) {
-			return
-		}
-	}
-	c.Spec.Auth.Password = decoded
+	return err
 }
 
 // withToken returns a copy of the connector that does not log in, and sends token if it is not empty.
@@ -123,7 +120,7 @@ func (c *Connector) LoginAt(ctx context.Context, endpoint string) (string, error
 	case errors.Is(err, rpctypes.ErrAuthNotEnabled):
 		return "", nil
 	case err != nil:
-		return "", c.ConnectFailed(c, err, timeout)
+		return "", c.ConnectFailed(c, explainPassword(err, c.Spec.Auth), timeout)
 	}
 	return resp.Token, nil
 }

@@ -13,8 +13,8 @@ import (
 	"strings"
 
 	"golang.org/x/text/encoding"
-	"golang.org/x/text/encoding/unicode"
-	"golang.org/x/text/transform"
+
+	"kvd/internal/base/textfile"
 )
 
 // maxEntryBytes limits the JSON text of one entry, so that a missing quote cannot exhaust memory.
@@ -48,7 +48,7 @@ type Origin struct {
 // parse passes each entry of a file to add. An error names the position and the cause.
 func parse(from io.Reader, add func(entry) error) (Origin, error) {
 	// The transforming reader repeats its error, so the parser sees any error that detect has met.
-	kind, text, first := detect(transform.NewReader(from, transform.Chain(unicode.BOMOverride(transform.Nop), encoding.UTF8Validator)))
+	kind, text, first := detect(textfile.NewReader(from))
 	if kind != dotenvFormat {
 		text = &uncommenter{from: text}
 	}

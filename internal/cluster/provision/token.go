@@ -24,12 +24,9 @@ const (
 // command that created the token, or a file in which the token is quoted or assigned to a variable.
 // The argument "from" names the input in error messages.
 func FindToken(in io.Reader, from string) (pki.Token, error) {
-	text, err := io.ReadAll(io.LimitReader(in, maxTokenTextBytes))
+	text, err := io.ReadAll(io.LimitReader(textfile.NewReader(in), maxTokenTextBytes))
 	if err != nil {
 		return pki.Token{}, fmt.Errorf("read the token from %s: %w", from, err)
-	}
-	if decoded, err := textfile.Decode(text); err == nil {
-		text = decoded
 	}
 	for word := range strings.FieldsFuncSeq(string(text), separatesTokens) {
 		if strings.HasPrefix(word, "kvd1-") {

@@ -76,13 +76,13 @@ func parseYAML(data []byte) (_ *yaml.Node, err error) {
 	case err != nil && bytes.Contains(data, []byte("\n\t")):
 		return nil, fmt.Errorf("%w: %w; YAML does not allow tabs, so indent with spaces", errNotEtcdConfig, err)
 	case err != nil:
-		return nil, fmt.Errorf("%w: %w%s", errNotEtcdConfig, err, textfile.FirstPasteHint(data))
+		return nil, fmt.Errorf("%w: %w", errNotEtcdConfig, err)
 	case len(document.Content) == 0:
 		return nil, fmt.Errorf("%w: it is empty", errNotEtcdConfig)
 	}
 	root := document.Content[0]
 	if root.Kind != yaml.MappingNode {
-		return nil, fmt.Errorf("%w: it holds no options (name: value)%s", errNotEtcdConfig, textfile.FirstPasteHint(data))
+		return nil, fmt.Errorf("%w: it holds no options (name: value)", errNotEtcdConfig)
 	}
 	return root, nil
 }
