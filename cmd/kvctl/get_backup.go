@@ -3,7 +3,6 @@ package main
 import (
 	"bytes"
 	"context"
-	"time"
 
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -17,11 +16,7 @@ import (
 // backupOptions holds the flags that make "get" read from a continuous backup instead of a cluster.
 type backupOptions struct {
 	at, target, keyFile, generation string
-	cache                           time.Duration
 }
-
-// defaultBackupCache must match the default of "kvd backup read".
-const defaultBackupCache = 5 * time.Minute
 
 func (o *backupOptions) bind(cmd *cobra.Command) {
 	fs := cmd.Flags()
@@ -30,16 +25,14 @@ func (o *backupOptions) bind(cmd *cobra.Command) {
 	fs.StringVar(&o.at, "at", "", "with --backup: revision or point in time to read, such as 2026-12-18T14:03:00Z (default: the latest)")
 	fs.StringVar(&o.keyFile, "backup-key-file", "", "with --backup: key file for an encrypted backup")
 	fs.StringVar(&o.generation, "generation", "", "with --backup: generation to read, if two clusters have written to the backup")
-	fs.DurationVar(&o.cache, "backup-cache", defaultBackupCache,
-		"with --backup: how long to keep the restored data, in a background process, to speed up later reads; 0 discards it")
 }
 
-func (o *backupOptions) wanted() bool { return *o != backupOptions{cache: defaultBackupCache} }
+func (o *backupOptions) wanted() bool { return *o != backupOptions{} }
 
 // runGetFromBackup reads keys from a backup and prints them.
 func runGetFromBackup(p *program, cmd *cobra.Command, o *getOptions, key string, opts []clientv3.OpOption) error {
 	if o.backup.target == "" {
-		return cli.Failf(cli.ExitBadArgs, "--at, --generation, --backup-cache and --backup-key-file require --backup; "+
+		return cli.Failf(cli.ExitBadArgs, "--at, --generation and --backup-key-file require --backup; "+
 			"to read an earlier revision from the cluster, use --rev")
 	}
 	if _, err := p.prepare(cmd, getView{}); err != nil {
@@ -73,14 +66,7 @@ func (k backupKV) Range(ctx context.Context, r *pb.RangeRequest, _ ...grpc.CallO
 	}
 	var response bytes.Buffer
 	o := k.options
-	args := []string{"backup", "read", "--at=" + o.at, "--backup-key-file=" + o.keyFile}
-	if o.generation != "" { // an older kvd lacks these flags, so pass them only if they are set
-		args = append(args, "--generation="+o.generation)
-	}
-	if o.cache != defaultBackupCache {
-		args = append(args, "--backup-cache="+o.cache.String())
-	}
-	args = append(args, "--", o.target)
+	args := []string{"backup", "read", "--at=" + o.at, "--backup-key-file=" + o.keyFile, "--generation=" + o.generation, "--", o.target}
 	if err := k.program.runKvd(ctx, bytes.NewReader(request), &response, args...); err != nil {
 		return nil, err
 	}

@@ -132,7 +132,7 @@ func TestEveryEtcdctlCommandAndFlagExists(t *testing.T) {
 		theirs, ours := help(path)
 		want, got := flag.FindAllString(theirs, -1), flag.FindAllString(ours, -1)
 		own := map[string][]string{ // Only kvctl has these flags.
-			"get":     {"--at string", "--backup string", "--backup-cache duration", "(default 5m0s)", "--backup-key-file string", "--generation string", "--decode", "--raw"},
+			"get":     {"--at string", "--backup string", "--backup-key-file string", "--generation string", "--decode", "--raw"},
 			"put":     {"--file string"},
 			"options": {"--context string"},
 		}[strings.Join(path, " ")]

@@ -274,19 +274,21 @@ func (f *pointInTimeFlags) open(ctx context.Context, t *tool, h *backup.History,
 	return &pastDatabase{database, h, shortlist(found)}, err
 }
 
-// read builds the selected database in a temporary directory and calls do with it.
+// read builds the selected database in a temporary file and calls do with it.
 func (f *pointInTimeFlags) read(
 	ctx context.Context, t *tool, h *backup.History, progress restore.Progress, do func(*pastDatabase) error,
 ) error {
-	return restore.WithReader(h, progress, func(reader *restore.Reader, scratch string) error {
-		end := restore.TuneGC()
-		opened, err := f.open(ctx, t, h, reader)
-		end()
-		if err != nil {
-			return restore.ExplainTempSpace(err, scratch)
-		}
-		return do(opened)
-	})
+	dir := restore.TempDir()
+	reader := restore.NewReader(h, dir)
+	reader.Progress = progress
+	defer reader.Close() //nolint:errcheck // the database is discarded
+	end := restore.TuneGC()
+	opened, err := f.open(ctx, t, h, reader)
+	end()
+	if err != nil {
+		return restore.ExplainTempSpace(err, dir)
+	}
+	return do(opened)
 }
 
 // rebuild writes the database that the flags select to path. The caller copies it into the new

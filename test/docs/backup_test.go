@@ -23,11 +23,10 @@ func TestBackupExamplesRunAsShown(t *testing.T) {
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{Name: "local", Args: []string{"--backup=" + target}})
 	all := sessions(t, name, "<!-- tested with a backup -->")
 	dir := newClone(t)
-	cacheHome := "XDG_RUNTIME_DIR=" + dir // the process that keeps a database ends with it
-	waitBackup(t, m, target)              // what is before the first snapshot has no points in time
+	waitBackup(t, m, target) // what is before the first snapshot has no points in time
 	for _, s := range all {
 		for _, c := range s.commands {
-			c.run(t, name, dir, places{{address, m.Address()}, {"file:///mnt/backup/kvd", target}}, "KVCTL_ENDPOINTS="+m.Address(), cacheHome)
+			c.run(t, name, dir, places{{address, m.Address()}, {"file:///mnt/backup/kvd", target}}, "KVCTL_ENDPOINTS="+m.Address())
 		}
 		waitBackup(t, m, target)
 	}
@@ -50,7 +49,7 @@ func TestBackupTutorialRunsAsShown(t *testing.T) {
 		{"sleep 5", "until ls b/*/snapshot-* >/dev/null 2>&1; do sleep 0.1; done"},
 		{"sleep 10", "until ls b/*/log-*-r3-* >/dev/null 2>&1; do sleep 0.1; done"},
 	}
-	runAll(t, all, name, dir, at, "KVCTL_ENDPOINTS="+client, "XDG_RUNTIME_DIR="+dir)
+	runAll(t, all, name, dir, at, "KVCTL_ENDPOINTS="+client)
 }
 
 // documentsMetrics looks in the metrics reference for each metric of kvd's own that a member has.

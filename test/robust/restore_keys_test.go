@@ -82,7 +82,7 @@ func TestKeysAreRestoredIntoEtcd(t *testing.T) {
 	}
 }
 
-// TestTimeToRestoreKeys measures how long it takes to restore 3,000 deleted keys, and to run a first and a second
+// TestTimeToRestoreKeys measures how long it takes to restore 3,000 deleted keys, and to run
 // "kvctl get --backup". The backup has KVD_RESTORE_MIB of incompressible values. The test needs an idle machine.
 func TestTimeToRestoreKeys(t *testing.T) {
 	const valueBytes, deleted = 10 << 10, 3000
@@ -116,10 +116,9 @@ func TestTimeToRestoreKeys(t *testing.T) {
 			t.Logf("%s has %d MiB", filepath.Base(path), info.Size()>>20)
 		}
 	}
-	cacheHome := "XDG_RUNTIME_DIR=" + t.TempDir()
 	measure := func(what string, limit time.Duration, want string, program oracle.Binary, args ...string) {
 		cmd := exec.CommandContext(t.Context(), program.Path, args...)
-		cmd.Env = append(oracle.Environment(), cacheHome)
+		cmd.Env = oracle.Environment()
 		begun := time.Now()
 		out, err := cmd.CombinedOutput()
 		took := time.Since(begun)
@@ -130,11 +129,6 @@ func TestTimeToRestoreKeys(t *testing.T) {
 	}
 	measure("putting the keys back", 20*time.Second, "Put back 3000 keys", kvd,
 		"restore", "file://"+dir, "--before=deleted /registry/secrets/", "--prefix=/registry/secrets/", "--into="+m.ClientURL, "--yes")
-	get := func(key string, more ...string) []string {
-		return append([]string{"get", key, "--keys-only", "--backup=file://" + dir}, more...)
-	}
-	before := fmt.Sprint("--at=", filled)
-	measure("the first get", 20*time.Second, "secrets/0", oracle.Kvctl(t), get("/registry/secrets/0", before)...)
-	measure("the second get", time.Second, "pods/1", oracle.Kvctl(t), get("/registry/pods/1", before)...)
-	measure("a get of a later point in time", time.Second, "later", oracle.Kvctl(t), get("later", fmt.Sprint("--at=", accident+1))...)
+	measure("a get", 20*time.Second, "secrets/0", oracle.Kvctl(t),
+		"get", "/registry/secrets/0", "--keys-only", "--backup=file://"+dir, fmt.Sprint("--at=", filled))
 }

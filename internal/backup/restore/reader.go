@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"path/filepath"
 	"slices"
 	"strconv"
 
@@ -24,8 +23,8 @@ import (
 //
 // It keeps one database, built from a snapshot and as much of the log as its callers have needed.
 // Reading an earlier point after that snapshot costs nothing, and reading a later point applies
-// only the additional entries. The database file is unlinked once it is open, so it disappears when
-// the process exits.
+// only the additional entries. The database file is unlinked while it is still empty, so no decrypted
+// data outlives the process, even after SIGKILL.
 //
 // A Reader is not safe for concurrent use.
 type Reader struct {
@@ -39,12 +38,6 @@ type Reader struct {
 
 // NewReader returns a reader that creates its database in dir.
 func NewReader(h *backup.History, dir string) *Reader { return &Reader{history: h, dir: dir} }
-
-// SetHistory switches to a newer listing of the same backup.
-func (r *Reader) SetHistory(h *backup.History) { r.history = h }
-
-// HasDatabase reports whether the reader currently holds a database.
-func (r *Reader) HasDatabase() bool { return r.replay != nil }
 
 // Close releases the database. The reader remains usable.
 func (r *Reader) Close() error {
@@ -116,11 +109,7 @@ func (r *Reader) rebuild(ctx context.Context, p *Plan, observe observer) (err er
 	if err := r.Close(); err != nil {
 		return err
 	}
-	path := filepath.Join(r.dir, "reader.db")
-	r.replay, err = p.load(ctx, path, r.Progress)
-	if left := os.Remove(path); !errors.Is(left, os.ErrNotExist) {
-		err = errors.Join(err, left)
-	}
+	r.replay, err = p.load(ctx, destination{r.dir, r.createUnlinked}, r.Progress)
 	if err == nil {
 		r.snapshot = p.Snapshot
 		r.replay.past = &stateHistory{first: p.Snapshot.Last, leaseTTLs: map[int64]int64{}}
@@ -130,6 +119,18 @@ func (r *Reader) rebuild(ctx context.Context, p *Plan, observe observer) (err er
 		return errors.Join(err, r.Close())
 	}
 	return nil
+}
+
+// createUnlinked creates a file that has no name, on the disk that holds the reader's directory.
+func (r *Reader) createUnlinked() (*os.File, error) {
+	file, err := os.CreateTemp(r.dir, "kvd-restore-*")
+	if err != nil {
+		return nil, err
+	}
+	if err := os.Remove(file.Name()); err != nil {
+		return nil, errors.Join(err, file.Close())
+	}
+	return file, nil
 }
 
 // stateHistory holds what is needed to read the earlier states of a replay. The database still has

@@ -27,7 +27,18 @@ type Rebuilt struct {
 // Rebuild restores the plan's database to path, which must not exist. After an error, the caller
 // must remove the file.
 func (p *Plan) Rebuild(ctx context.Context, path string, progress Progress) (rebuilt Rebuilt, err error) {
-	r, err := p.load(ctx, path, progress)
+	created := false
+	create := func() (*os.File, error) {
+		if created { // The file holds a damaged snapshot.
+			if err := os.Remove(path); err != nil {
+				return nil, err
+			}
+		}
+		file, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE|os.O_EXCL, 0o600)
+		created = err == nil
+		return file, err
+	}
+	r, err := p.load(ctx, destination{filepath.Dir(path), create}, progress)
 	if err != nil {
 		return rebuilt, err
 	}
@@ -38,15 +49,25 @@ func (p *Plan) Rebuild(ctx context.Context, path string, progress Progress) (reb
 // observer receives an entry's events and the latest time at which the entry can have been applied.
 type observer func(index uint64, at time.Time, events []*mvcc.Event)
 
-// load downloads the snapshot to path and opens it.
-func (p *Plan) load(ctx context.Context, path string, progress Progress) (*replay, error) {
-	settings, err := p.fetchAny(ctx, path, progress)
+// destination is where a snapshot is downloaded to.
+type destination struct {
+	dir    string
+	create func() (*os.File, error) // returns an empty file in dir, open for reading and writing
+}
+
+// load downloads the snapshot and opens it.
+func (p *Plan) load(ctx context.Context, to destination, progress Progress) (*replay, error) {
+	file, settings, err := p.fetchAny(ctx, to, progress)
 	if err != nil {
 		return nil, err
 	}
-	r, err := openReplay(path, store.Options{NoSync: true}, settings)
+	db, err := store.OpenFile(file, store.Options{NoSync: true})
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", p.Snapshot, err)
+	}
+	r, err := newReplay(db, settings)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", p.Snapshot, errors.Join(err, db.Close()))
 	}
 	if begun, _ := r.machine.Applied(); begun != p.Snapshot.Last {
 		damage := &backup.DamagedError{Object: p.Snapshot, Reason: fmt.Sprintf("it contains the database as of entry %d", begun)}
@@ -129,57 +150,63 @@ func (p *Plan) applySegments(ctx context.Context, r *replay, before backup.Objec
 	return nil
 }
 
-// fetchAny downloads the plan's snapshot to path. If the snapshot is damaged or has been removed,
-// it changes the plan to use an older snapshot and the segments since.
-func (p *Plan) fetchAny(ctx context.Context, path string, progress Progress) (backup.StateOptions, error) {
+// fetchAny downloads the plan's snapshot. If the snapshot is damaged or has been removed, it changes
+// the plan to use an older snapshot and the segments since.
+func (p *Plan) fetchAny(ctx context.Context, to destination, progress Progress) (*os.File, backup.StateOptions, error) {
 	for {
-		settings, err := p.fetch(ctx, path, progress)
+		file, settings, err := p.fetch(ctx, to, progress)
 		if err == nil {
-			return settings, nil
+			return file, settings, nil
 		}
 		if err := p.replaceSnapshot(ctx, err); err != nil {
-			return settings, err
-		}
-		if err := os.Remove(path); err != nil && !errors.Is(err, os.ErrNotExist) {
-			return settings, err
+			return nil, settings, err
 		}
 	}
 }
 
-// fetch downloads the plan's snapshot to path.
-func (p *Plan) fetch(ctx context.Context, path string, progress Progress) (_ backup.StateOptions, err error) {
+// fetch downloads the plan's snapshot. The caller must close the file.
+func (p *Plan) fetch(ctx context.Context, to destination, progress Progress) (file *os.File, _ backup.StateOptions, err error) {
 	object, err := p.history.Archive.OpenObject(ctx, p.Snapshot)
 	if err != nil {
-		return backup.StateOptions{}, err
+		return nil, backup.StateOptions{}, err
 	}
-	defer func() { err = errors.Join(err, object.Close()) }()
+	defer func() {
+		err = errors.Join(err, object.Close())
+		if err != nil && file != nil {
+			err = errors.Join(err, file.Close())
+		}
+	}()
 	if object.Header.StateOptions == nil {
-		return backup.StateOptions{}, &backup.DamagedError{Object: p.Snapshot, Reason: "its header lacks the cluster's settings"}
+		return nil, backup.StateOptions{}, &backup.DamagedError{Object: p.Snapshot, Reason: "its header lacks the cluster's settings"}
 	}
-	if err := checkSpace(filepath.Dir(path), max(object.Header.Bytes, p.Snapshot.Size)); err != nil {
-		return backup.StateOptions{}, err
+	if err := checkSpace(to.dir, max(object.Header.Bytes, p.Snapshot.Size)); err != nil {
+		return nil, backup.StateOptions{}, err
 	}
-	to, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
+	file, err = to.create()
 	if err != nil {
-		return backup.StateOptions{}, err
+		return nil, backup.StateOptions{}, err
 	}
-	defer func() { err = errors.Join(err, to.Close()) }()
+	return file, *object.Header.StateOptions, p.decompress(ctx, file, object, progress)
+}
+
+// decompress writes the database in the body of the plan's snapshot to a file.
+func (p *Plan) decompress(ctx context.Context, to *os.File, snapshot io.Reader, progress Progress) error {
 	report := func(n int64) { progress.report("fetching the snapshot", n, p.Snapshot.Size) }
-	from := &backup.CountingReader{Context: ctx, From: object, Report: report}
+	from := &backup.CountingReader{Context: ctx, From: snapshot, Report: report}
 	body, err := zstd.NewReader(from, zstd.WithDecoderLowmem(true))
 	if err != nil {
-		return backup.StateOptions{}, err
+		return err
 	}
 	defer body.Close()
 	_, err = io.Copy(to, body)
 	var write *os.PathError
 	switch {
-	case errors.As(err, &write) && write.Path == path:
-		return backup.StateOptions{}, fmt.Errorf("write %s: %w", filepath.Base(path), err)
+	case errors.As(err, &write) && write.Path == to.Name():
+		return fmt.Errorf("write %s: %w", filepath.Base(to.Name()), err)
 	case from.Err != nil:
-		return backup.StateOptions{}, from.Err
+		return from.Err
 	case err != nil:
-		return backup.StateOptions{}, &backup.DamagedError{Object: p.Snapshot, Reason: err.Error()}
+		return &backup.DamagedError{Object: p.Snapshot, Reason: err.Error()}
 	}
-	return *object.Header.StateOptions, nil
+	return nil
 }

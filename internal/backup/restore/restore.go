@@ -2,8 +2,7 @@
 //
 // [NewPlan] selects the snapshot and the segments that lead to a point in time, and [Plan.Rebuild]
 // replays them into a database file. A [Reader] serves keys from a replay and searches for changes.
-// [Verify] runs a test restore. A [CacheServer] keeps a Reader between invocations of
-// "kvctl get --backup". Package putback writes restored keys into a running cluster.
+// [Verify] runs a test restore. Package putback writes restored keys into a running cluster.
 package restore
 
 import (
@@ -22,20 +21,6 @@ import (
 	"kvd/internal/backup"
 	"kvd/internal/storage/datadir"
 )
-
-// WithReader passes the callback a reader whose database is in a temporary directory, and removes
-// the directory afterward.
-func WithReader(h *backup.History, progress Progress, use func(reader *Reader, dir string) error) error {
-	scratch, err := MakeTempDir("", "kvd-restore-*")
-	if err != nil {
-		return err
-	}
-	defer os.RemoveAll(scratch) //nolint:errcheck // a leftover directory is harmless and clearly named
-	reader := NewReader(h, scratch)
-	reader.Progress = progress
-	defer reader.Close() //nolint:errcheck // the database is discarded
-	return use(reader, scratch)
-}
 
 // Rebuild writes the database at a point in time to path. It first checks that the disk can also hold the
 // copy that becomes the member's database.

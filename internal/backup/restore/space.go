@@ -1,11 +1,13 @@
 package restore
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"os"
 
 	"github.com/dustin/go-humanize"
+	"golang.org/x/sys/unix"
 
 	"kvd/internal/storage/datadir"
 )
@@ -37,14 +39,17 @@ func (p *Plan) CheckSpace(ctx context.Context, dir string, copies int64) error {
 	return checkSpace(dir, copies*header.Bytes)
 }
 
-// MakeTempDir creates a temporary directory for a database. The first argument is the parent
-// directory. If it is empty, the parent is $TMPDIR or else /var/tmp, because /tmp is often in
-// memory.
-func MakeTempDir(in, pattern string) (string, error) {
-	if in == "" && os.Getenv("TMPDIR") == "" {
-		if dir, err := os.MkdirTemp("/var/tmp", pattern); err == nil {
-			return dir, nil
-		}
+// TempDir returns the directory for temporary databases. It is $TMPDIR or else /var/tmp, because
+// /tmp is often in memory.
+func TempDir() string {
+	if os.Getenv("TMPDIR") == "" && unix.Access("/var/tmp", unix.W_OK) == nil {
+		return "/var/tmp"
 	}
-	return os.MkdirTemp(in, pattern)
+	return os.TempDir()
+}
+
+// MakeTempDir creates a temporary directory for a database. The first argument is the parent
+// directory. If it is empty, the parent is TempDir.
+func MakeTempDir(in, pattern string) (string, error) {
+	return os.MkdirTemp(cmp.Or(in, TempDir()), pattern)
 }

@@ -11,6 +11,7 @@ import (
 	"os/exec"
 	"os/signal"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"syscall"
 
@@ -96,10 +97,13 @@ func find(program string) (string, error) {
 	return exec.LookPath(program)
 }
 
-// RunKvd runs the kvd binary at path. When ctx is canceled, kvd receives SIGTERM and removes its
-// partial output.
+// RunKvd runs the kvd binary at path. When ctx is canceled or this process is killed, kvd receives
+// SIGTERM and removes its partial output.
 func (r Runner) RunKvd(ctx context.Context, path string, args ...string) error {
+	runtime.LockOSThread() // Pdeathsig fires when the thread that started the child exits.
+	defer runtime.UnlockOSThread()
 	cmd := exec.CommandContext(ctx, path, args...)
+	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGTERM}
 	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
 	cmd.Env = r.Environ
 	cmd.Stdin = r.In

@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"os"
 	"path/filepath"
 	"sync"
 	"sync/atomic"
@@ -54,6 +55,22 @@ func Open(path string, o Options) (*File, error) {
 	if err != nil {
 		return nil, fmt.Errorf("open database: %w", err)
 	}
+	return f.start(h)
+}
+
+// OpenFile is like Open for a file that is already open and may have been unlinked. It takes
+// ownership of the file, even if it fails. The result must not be replaced or defragmented.
+func OpenFile(file *os.File, o Options) (*File, error) {
+	f := &File{path: file.Name(), options: o.complete()}
+	h, err := f.adopt(file, false)
+	if err != nil {
+		return nil, fmt.Errorf("open database: %w", err)
+	}
+	return f.start(h)
+}
+
+// start makes h the first live handle. If it fails, it closes h.
+func (f *File) start(h *handle) (*File, error) {
 	f.live = h
 	if err := f.prepare(h); err != nil {
 		return nil, fmt.Errorf("open database: %w", errors.Join(err, h.db.Close()))

@@ -108,7 +108,7 @@ func (f *File) acquire() (*handle, error) {
 
 // open locks and opens the file at f.path. It validates all pages unless the caller says that they
 // have been checked already.
-func (f *File) open(checked bool) (h *handle, err error) {
+func (f *File) open(checked bool) (*handle, error) {
 	flag := os.O_RDWR | os.O_CREATE
 	if checked { // the file must exist; an empty file created here would be accepted as valid
 		flag = os.O_RDWR
@@ -120,7 +120,12 @@ func (f *File) open(checked bool) (h *handle, err error) {
 	if err != nil {
 		return nil, err
 	}
-	err = f.lock(file)
+	return f.adopt(file, checked)
+}
+
+// adopt is like open for a file that is already open. If it fails, it closes the file.
+func (f *File) adopt(file *os.File, checked bool) (*handle, error) {
+	err := f.lock(file)
 	var newest newestMeta
 	if err == nil && !checked {
 		newest, err = checkFile(context.Background(), file, f.path)
