@@ -23,7 +23,7 @@ type Host struct {
 	PeerPort, ClientPort string
 	ConfigFile           string
 	Wrapper              []string // as in Options; for "kvd cluster", too
-	Server               Binary   // what Launch starts; default: Kvd
+	Server               Binary   // what Launch starts, and what runs "kvd cluster"; default: Kvd
 
 	t   testing.TB
 	dir string
@@ -72,7 +72,7 @@ func (h *Host) KvdCluster(args ...string) string {
 // TryKvdCluster is like KvdCluster, but returns the error.
 func (h *Host) TryKvdCluster(args ...string) (string, error) {
 	h.t.Helper()
-	command := slices.Concat(h.Wrapper, []string{Kvd(h.t).Path, "cluster"}, args, []string{
+	command := slices.Concat(h.Wrapper, []string{h.Server.Path, "cluster"}, args, []string{
 		"--config-file=" + h.ConfigFile, "--name=" + h.Name, "--address=" + h.IP,
 		"--peer-port=" + h.PeerPort, "--client-port=" + h.ClientPort, "--no-start", "--yes",
 	})

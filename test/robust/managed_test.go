@@ -22,10 +22,12 @@ type managed struct {
 	disturbances atomic.Int64
 }
 
-// newManaged creates a host with an election timeout that is long enough for a busy machine.
-func newManaged(t *testing.T, name string) *managed {
+// newManaged creates a host with an election timeout that is long enough for a busy machine, and with
+// additional lines in its configuration.
+func newManaged(t *testing.T, name string, lines ...string) *managed {
 	t.Helper()
-	return &managed{Host: oracle.NewHost(t, name, "heartbeat-interval = 500", "election-timeout = 20000"), t: t}
+	lines = append([]string{"heartbeat-interval = 500", "election-timeout = 20000"}, lines...)
+	return &managed{Host: oracle.NewHost(t, name, lines...), t: t}
 }
 
 // disturb stops the member by calling end, and starts it again.
@@ -65,13 +67,19 @@ func formCluster(t *testing.T, all ...*managed) []*managed {
 	return all
 }
 
+// isSigner reports whether the host has the CA keys.
+func (h *managed) isSigner() bool {
+	_, err := os.Stat(h.DataFile("authority/keys"))
+	return err == nil
+}
+
 // awaitSigners waits until the given number of hosts have the CA keys.
 func awaitSigners(t *testing.T, hosts []*managed, want int) {
 	t.Helper()
 	testkit.Retry(t, "the number of signers", func(context.Context) error {
 		var names []string
 		for _, h := range hosts {
-			if _, err := os.Stat(h.DataFile("authority/keys")); err == nil {
+			if h.isSigner() {
 				names = append(names, h.Name)
 			}
 		}
