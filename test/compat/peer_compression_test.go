@@ -67,9 +67,9 @@ func (m *snapshotMeter) start(t *testing.T, target string) string {
 // TestOnlyKvdGetsACompressedSnapshot adds a member to a cluster with the data of Kubernetes.
 func TestOnlyKvdGetsACompressedSnapshot(t *testing.T) {
 	t.Parallel()
-	old := func(t testing.TB) oracle.Binary {
+	previous := func(t testing.TB) oracle.Binary {
 		testkit.Nightly(t)
-		return oracle.KvdRelease(t, "1.7.2") // It does not know compression.
+		return oracle.Previous(t)
 	}
 	for name, c := range map[string]struct {
 		from, to          func(testing.TB) oracle.Binary
@@ -79,9 +79,8 @@ func TestOnlyKvdGetsACompressedSnapshot(t *testing.T) {
 		"kvd to etcd":                    {from: oracle.Kvd, to: oracle.Etcd},
 		"kvd to etcd, which replaced it": {from: oracle.Kvd, to: oracle.Etcd, stale: true},
 		"etcd to kvd":                    {from: oracle.Etcd, to: oracle.Kvd},
-		"kvd to old kvd":                 {from: oracle.Kvd, to: old},
-		"kvd to downgraded kvd":          {from: oracle.Kvd, to: old, stale: true},
-		"old kvd to kvd":                 {from: old, to: oracle.Kvd},
+		"kvd to the previous release":    {from: oracle.Kvd, to: previous, compressed: true},
+		"the previous release to kvd":    {from: previous, to: oracle.Kvd, compressed: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

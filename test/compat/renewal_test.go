@@ -148,26 +148,31 @@ func TestRenewalFindsASignerAndLearnsTheEndpoints(t *testing.T) {
 	testkit.Contains(t, first.MustKvctl("cluster", "revoke", "app"), "have not confirmed the revocation", "two")
 }
 
-func TestRenewalWorksBesideAnOlderMemberAndWithOnlyAParentCA(t *testing.T) {
+func TestRenewalWorksBesideEtcdAndThePreviousReleaseWithOnlyAParentCA(t *testing.T) {
 	testkit.Nightly(t)
 	t.Parallel()
-	current, older := oracle.NewHost(t, "current"), oracle.NewHost(t, "older")
-	older.Server = oracle.KvdRelease(t, "1.12.0")
+	current, previous := oracle.NewHost(t, "current"), oracle.NewHost(t, "previous")
+	previous.Server = oracle.Previous(t)
 	token := regexp.MustCompile(`kvd1-\S+`).FindString(current.CreateCluster())
 	parent := testkit.NewCA(t)
 	current.KvdCluster("create", "--ca-cert="+parent.CertFile, "--ca-key="+parent.KeyFile)
-	older.JoinCluster(token)
+	previous.JoinCluster(token)
+	cert := parent.Issue("etcd")
+	etcd := oracle.Start(t, oracle.Etcd(t), oracle.Options{
+		ClientURL: "https://" + testkit.FreeAddress(t), TLS: parent.ClientConfig(),
+		Args: []string{"--cert-file=" + cert.CertFile, "--key-file=" + cert.KeyFile},
+	})
 
 	app := issueInto(t, current, "app", "--renewable", "--ttl=45s")
 	testkit.Must(t, os.WriteFile(filepath.Join(app.path, "ca.crt"), []byte(testkit.Read(t, parent.CertFile)), 0o644))
-	app.setEndpoints(clientURLOf(older))
+	app.setEndpoints(etcd.ClientURL)
 	app.wantFailure("does not renew certificates")
 	for first := app.read("app.crt"); app.read("app.crt") == first; time.Sleep(2 * time.Second) { // Requests are rate-limited.
-		app.setEndpoints(clientURLOf(older) + "," + clientURLOf(current))
+		app.setEndpoints(etcd.ClientURL + "," + clientURLOf(current))
 		if output, _ := app.renew(); strings.Contains(output, "expired at") {
 			t.Fatal(output)
 		}
 	}
-	app.setEndpoints(clientURLOf(older))
+	app.setEndpoints(clientURLOf(previous))
 	testkit.Value(oracle.Kvctl(t).Run(t, "--context="+app.path, "--command-timeout=20s", "put", "key", "value"))(t)
 }

@@ -333,7 +333,7 @@ func TestRecoverMovesAStaticMemberOnlyToANewAddressOnItsInterface(t *testing.T) 
 	testkit.Contains(t, plan(), "has changed from "+host.Address+" to 10.77.0.11")
 }
 
-// kvd 1.11 leaves no record of the host's addresses.
+// A data directory that kvd 1.11 wrote has no record of the host's addresses.
 func TestAnUpgradedMemberKeepsTheAddressThatItHasFollowed(t *testing.T) {
 	t.Parallel()
 	n := oracle.NewNetworkOf(t, 1)

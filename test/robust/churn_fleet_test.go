@@ -42,8 +42,8 @@ type fleet struct {
 	turn     int // see nextVoter
 }
 
-// newFleet starts a fleet. If oldKvd is not empty, the voters begin on that binary.
-func newFleet(t *testing.T, deadAfter time.Duration, oldKvd string) *fleet {
+// newFleet starts a fleet whose voters begin on the given binary.
+func newFleet(t *testing.T, deadAfter time.Duration, initial oracle.Binary) *fleet {
 	t.Helper()
 	f := &fleet{cluster: newClusterOf(t, oracle.Kvd(t), oracle.ClusterOptions{}), deadAfter: deadAfter}
 	for i := range fleetSize {
@@ -52,9 +52,7 @@ func newFleet(t *testing.T, deadAfter time.Duration, oldKvd string) *fleet {
 	}
 	for i := range fleetVoters {
 		f.Append(f.newHost(i))
-		if oldKvd != "" {
-			f.Members[i].Binary = oracle.Binary{Name: "kvd", Path: oldKvd}
-		}
+		f.Members[i].Binary = initial
 	}
 	for i, host := range f.Members {
 		host.Cluster = f.initialCluster()
@@ -74,6 +72,9 @@ func (f *fleet) newHost(i int) *oracle.Member {
 	host.Spawn = f.disks[i].spawn
 	host.DataDir = filepath.Join(f.volumes[i].dir, "data")
 	host.Args = append(host.Args, "--snapshot-count=500", "--snapshot-catchup-entries=200", "--local-socket="+socketOf(host.Options))
+	priority := [fleetSize]int{0: 2, 1: 1, tieBreaker: 0, 3: 1}[i]
+	host.Args = append(host.Args, "--auto-rejoin", "--auto-rejoin-interval=0s", "--autopilot", "--dead-after="+f.deadAfter.String(),
+		fmt.Sprintf("--leader-priority=%d", priority))
 	f.eraseData(i)
 	f.supplied++
 	return host
@@ -101,12 +102,6 @@ func (f *fleet) initialCluster() string {
 func (f *fleet) boot(i int) {
 	f.t.Helper()
 	host := f.Members[i]
-	// An older version may not know these flags, so a host gets them when it first runs this one.
-	if host.Binary == f.bin && !slices.Contains(host.Args, "--autopilot") {
-		priority := [fleetSize]int{0: 2, 1: 1, tieBreaker: 0, 3: 1}[i]
-		host.Args = append(host.Args, "--auto-rejoin", "--auto-rejoin-interval=0s", "--autopilot", "--dead-after="+f.deadAfter.String(),
-			fmt.Sprintf("--leader-priority=%d", priority))
-	}
 	f.t.Logf("%s %s boots", time.Now().Format("15:04:05.000"), host.Name)
 	if host.LogFile() == "" { // It has never run.
 		f.Launch(i)
@@ -146,7 +141,7 @@ func (f *fleet) nextVoter() int {
 	return voters[f.turn%len(voters)]
 }
 
-// oldHost returns a host that runs the older version, or -1.
+// oldHost returns a host that runs the previous release, or -1.
 func (f *fleet) oldHost() int {
 	return slices.IndexFunc(f.Members, func(host *oracle.Member) bool { return host.Binary != f.bin })
 }

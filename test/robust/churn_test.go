@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"os"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -19,29 +18,29 @@ import (
 // A churnEvent is something that happens to the hosts of a fleet.
 type churnEvent struct {
 	name   string
-	weight int  // its relative frequency in a long run
-	legacy bool // an older kvd survives it too
+	weight int // its relative frequency in a long run
 	inject func(*fleet)
 }
 
 // churnEvents lists the events in the order of the short run.
 func churnEvents() []churnEvent {
 	return []churnEvent{
-		{"upgrade", 8, true, (*fleet).upgrade},
-		{"wiped disk", 10, false, func(f *fleet) { f.wipe(f.anyHost(), 0) }},
-		{"dead host", 6, false, func(f *fleet) { f.Kill(f.anyReplaceableVoter()) }},
-		{"slow disk", 20, true, (*fleet).slowDisk},
-		{"new address", 15, false, func(f *fleet) { f.renumber(f.anyHost()) }},
-		{"reboot", 30, true, func(f *fleet) { f.reboot(f.anyHost()) }},
-		{"new addresses for all", 4, false, func(f *fleet) { f.renumber(f.Perm(fleetSize)...) }},
-		{"power failure", 4, true, func(f *fleet) { f.reboot(f.Perm(fleetSize)...) }},
+		{"upgrade", 8, (*fleet).upgrade},
+		{"wiped disk", 10, func(f *fleet) { f.wipe(f.anyHost(), 0) }},
+		{"dead host", 6, func(f *fleet) { f.Kill(f.anyReplaceableVoter()) }},
+		{"slow disk", 20, (*fleet).slowDisk},
+		{"new address", 15, func(f *fleet) { f.renumber(f.anyHost()) }},
+		{"reboot", 30, func(f *fleet) { f.reboot(f.anyHost()) }},
+		{"new addresses for all", 4, func(f *fleet) { f.renumber(f.Perm(fleetSize)...) }},
+		{"power failure", 4, func(f *fleet) { f.reboot(f.Perm(fleetSize)...) }},
 		// Auto-rejoin and autopilot compete for the same voter.
-		{"wiped disk after dead-after", 3, false, func(f *fleet) { f.wipe(f.anyVoter(), f.deadAfter-f.randomDuration(300*time.Millisecond)) }},
+		{"wiped disk after dead-after", 3, func(f *fleet) { f.wipe(f.anyVoter(), f.deadAfter-f.randomDuration(300*time.Millisecond)) }},
 	}
 }
 
 // TestChurnNeedsNoOperator runs every kind of event once, or as many random events as
 // KVD_CHURN_EVENTS says. The cluster must return to three voters and a spare after each of them.
+// With KVD_CHURN_UPGRADE=1, the voters begin on the previous release.
 func TestChurnNeedsNoOperator(t *testing.T) {
 	t.Parallel()
 	const eventsPerHistory = 50 // bounds the work of the linearizability checker
@@ -51,7 +50,11 @@ func TestChurnNeedsNoOperator(t *testing.T) {
 	if random > 0 {
 		count, deadAfter = random, 2*time.Second
 	}
-	f := newFleet(t, deadAfter, os.Getenv("KVD_TEST_OLD_KVD"))
+	initial := oracle.Kvd(t)
+	if os.Getenv("KVD_CHURN_UPGRADE") == "1" {
+		initial = oracle.Previous(t)
+	}
+	f := newFleet(t, deadAfter, initial)
 	seen := map[string]int{}
 	for n := range count {
 		if n%eventsPerHistory == 0 {
@@ -84,13 +87,11 @@ func TestChurnNeedsNoOperator(t *testing.T) {
 	t.Logf("%d hosts were used, and the supervisor restarted %d processes; the events were %v", f.supplied, f.restarts, seen)
 }
 
-// draw returns a random event that the versions of the hosts can handle.
+// draw returns a random event, according to the weights.
 func (f *fleet) draw(events []churnEvent) churnEvent {
 	var urn []churnEvent
 	for _, e := range events {
-		if e.legacy || f.oldHost() < 0 {
-			urn = append(urn, slices.Repeat([]churnEvent{e}, e.weight)...)
-		}
+		urn = append(urn, slices.Repeat([]churnEvent{e}, e.weight)...)
 	}
 	return urn[f.IntN(len(urn))]
 }
@@ -135,7 +136,7 @@ func (f *fleet) slowDisk() {
 }
 
 // upgrade makes a coordinated restart into the version under test. It prefers a host that runs the
-// older version.
+// previous release.
 func (f *fleet) upgrade() {
 	i := f.oldHost()
 	if i < 0 {
@@ -147,7 +148,7 @@ func (f *fleet) upgrade() {
 			return nil
 		}
 		out, err := oracle.Kvctl(f.t).Run(f.t, "member", "may-stop", "--wait=10s", "--endpoints=unix://"+socketOf(host.Options))
-		if err != nil && !strings.Contains(out, "does not coordinate restarts") { // kvd 1.7 is simply stopped.
+		if err != nil {
 			return fmt.Errorf("%w: %s", err, out)
 		}
 		host.Stop()

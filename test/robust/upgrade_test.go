@@ -21,8 +21,7 @@ import (
 
 // The versions of kvd between which the members change.
 const (
-	oldestRelease   = "1.7.2" // It has neither auto-rejoin nor autopilot.
-	previousRelease = "1.11.3"
+	previousRelease = "previous"
 	thisVersion     = "current"
 )
 
@@ -31,7 +30,7 @@ func kvdAt(t *testing.T, version string) oracle.Binary {
 	if version == thisVersion {
 		return oracle.Kvd(t)
 	}
-	return oracle.KvdRelease(t, version)
+	return oracle.Previous(t)
 }
 
 // An upgrade is a cluster of three voters under load, whose third member the test replaces.
@@ -110,7 +109,7 @@ func (u *upgrade) members() (members []*pb.Member) {
 	return members
 }
 
-// wantStopRefused checks that a voter of this version may not stop, and that the vacancy is the reason.
+// wantStopRefused checks that a voter may not stop, and that the vacancy is the reason.
 func (u *upgrade) wantStopRefused(m *oracle.Member) {
 	u.t.Helper()
 	testkit.Retry(u.t, m.Name+" waits for the replacement", func(context.Context) error {
@@ -126,7 +125,7 @@ func (u *upgrade) wantStopRefused(m *oracle.Member) {
 }
 
 // finish checks that the replacement has led to the given voters, and that no write was lost. It then
-// upgrades the members that run an earlier release, after which no record of the vacancy may remain.
+// upgrades the members that run the previous release, after which no record of the vacancy may remain.
 func (u *upgrade) finish(voters ...string) {
 	u.t.Helper()
 	if awaitMembers(u.t, u.client, voters...)[voters[2]] == u.oldID {
@@ -163,26 +162,20 @@ func runRejoin(t *testing.T, kvd oracle.Binary, m *oracle.Member) {
 func TestVersionChangesDuringAMemberRejoin(t *testing.T) {
 	t.Parallel()
 	for _, test := range []struct{ from, to, command string }{
-		{oldestRelease, thisVersion, oldestRelease},
-		{oldestRelease, thisVersion, thisVersion},
 		{previousRelease, thisVersion, previousRelease},
 		{previousRelease, thisVersion, thisVersion},
 		{thisVersion, previousRelease, thisVersion},
 	} {
 		t.Run(fmt.Sprintf("%s to %s with the command of %s", test.from, test.to, test.command), func(t *testing.T) {
-			testkit.NightlyIf(t, test.from == oldestRelease || test.command != thisVersion)
+			testkit.NightlyIf(t, test.command != thisVersion)
 			t.Parallel()
 			u := startUpgrade(t, test.from)
 			first, second, host := u.Members[0], u.Members[1], u.Members[2]
 			host.Stop()
 			runRejoin(t, kvdAt(t, test.command), host)
 			u.roll(test.to, first)
-			// The command of an earlier release records no vacancy.
-			if test.command == thisVersion && test.to == thisVersion {
-				u.wantStopRefused(first)
-			} else if test.command == thisVersion {
-				u.wantStopRefused(second)
-			}
+			u.wantStopRefused(first)
+			u.wantStopRefused(second)
 
 			// The learner is promoted among voters of both versions.
 			u.roll(test.to, host)
@@ -198,15 +191,15 @@ func TestVersionChangesBetweenTheStepsOfAnAutoRejoin(t *testing.T) {
 	type versions struct{ host, helpers string }
 	oldHost, oldHelpers := versions{previousRelease, thisVersion}, versions{thisVersion, previousRelease}
 	allOld, allNew := versions{previousRelease, previousRelease}, versions{thisVersion, thisVersion}
-	// A helper of this version adds the learner in the same step as it removes the member.
-	for name, test := range map[string]struct{ intent, removal, addition, join versions }{
-		"upgrade after the removal":    {allOld, allOld, oldHost, allNew},
-		"upgrade after the addition":   {oldHelpers, oldHelpers, oldHelpers, oldHost},
-		"downgrade after the intent":   {allNew, allOld, oldHelpers, oldHelpers},
-		"downgrade after the addition": {oldHelpers, oldHost, oldHost, allOld},
+	// In the step "replacement", a helper removes the member and adds the learner.
+	for name, test := range map[string]struct{ intent, replacement, join versions }{
+		"upgrade after the intent":        {allOld, oldHost, allNew},
+		"upgrade after the replacement":   {oldHelpers, oldHelpers, oldHost},
+		"downgrade after the intent":      {allNew, allOld, oldHelpers},
+		"downgrade after the replacement": {oldHelpers, oldHost, allOld},
 	} {
 		t.Run(name, func(t *testing.T) {
-			testkit.NightlyIf(t, strings.HasSuffix(name, "after the addition"))
+			testkit.NightlyIf(t, strings.HasSuffix(name, "after the replacement"))
 			t.Parallel()
 			u := startUpgrade(t, test.intent.helpers, "--auto-rejoin")
 			helpers, host := u.Members[:2], u.Members[2]
@@ -238,16 +231,12 @@ func TestVersionChangesBetweenTheStepsOfAnAutoRejoin(t *testing.T) {
 				text, _ := os.ReadFile(progress)
 				return strings.Contains(string(text), `"intent"`)
 			})
-			if test.intent.host == thisVersion {
-				awaitFile(t, progress, `"rejected"`)
-			}
-			change(test.removal)
+			awaitFile(t, progress, `"rejected"`)
+			change(test.replacement)
 			stepUntil(func() bool {
 				return !slices.ContainsFunc(u.members(), func(m *pb.Member) bool { return m.GetID() == u.oldID })
 			})
-			change(test.addition)
 			stepUntil(func() bool { return slices.ContainsFunc(u.members(), (*pb.Member).GetIsLearner) })
-			u.roll(thisVersion, helpers[0])
 			u.wantStopRefused(helpers[0])
 			change(test.join)
 			u.filter.passAll()
@@ -268,10 +257,8 @@ func TestAutopilotFinishesTheReplacementOfAnotherVersion(t *testing.T) {
 			u.place(&options)
 			var spare *oracle.Member
 			u.load.changeMembers(func() { spare = u.AddMember(kvdAt(t, from), options) })
-			if from == thisVersion { // A leader replaces only a voter whose role it knows.
-				for _, m := range u.Members[:2] {
-					awaitFile(t, filepath.Join(m.DataDir, "member", "kvd", "roles.json"), fmt.Sprint(u.oldID))
-				}
+			for _, m := range u.Members[:2] { // A leader replaces only a voter whose role it knows.
+				awaitFile(t, filepath.Join(m.DataDir, "member", "kvd", "roles.json"), fmt.Sprint(u.oldID))
 			}
 
 			// The leader commits the record, but cannot replicate the removal until the spare is down. These
@@ -285,9 +272,7 @@ func TestAutopilotFinishesTheReplacementOfAnotherVersion(t *testing.T) {
 			u.filter.passAll()
 			awaitMembers(t, u.client, "m1", "m2", "m4*")
 			awaitVacancyRecord(t, u.client, true)
-			if to == thisVersion {
-				u.wantStopRefused(first)
-			}
+			u.wantStopRefused(first)
 			spare.Learner = false // It counts as ready once it has been promoted.
 			u.roll(to, spare)
 			u.finish("m1", "m2", "m4")
@@ -319,11 +304,6 @@ func TestThePreviousReleaseStartsWithTheFilesOfThisVersion(t *testing.T) {
 		awaitFile(t, filepath.Join(h.DataFile("")+"-rejoin", "address.json"))
 		awaitFile(t, filepath.Join(h.DataFile("")+"-rejoin", "member.json"), `"member"`, `"since"`)
 		awaitFile(t, filepath.Join(h.DataFile("")+"-rejoin", "service.json"), `"mount"`)
-
-		// The previous release reads no drop-in files, so the manual says to merge them before a downgrade.
-		merged := testkit.Read(t, h.ConfigFile) + testkit.Read(t, h.ClusterFile())
-		testkit.Must(t, os.WriteFile(h.ConfigFile, []byte(merged), 0o600))
-		testkit.Must(t, os.Remove(h.ClusterFile()))
 	}
 
 	// A running member deletes the marker within seconds, so the test writes it.
