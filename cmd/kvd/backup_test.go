@@ -104,7 +104,7 @@ func TestCredentialProcessFailureIsLoggedAndHangDoesNotDelayStop(t *testing.T) {
 	testkit.Must(t, os.WriteFile(script, []byte(`#!/bin/sh
 [ -e "$0.hang" ] || exit 3
 : >"$0.hanging"
-exec sleep 600
+while [ -e "$0" ]; do sleep 1; done
 `), 0o700))
 	testkit.Must(t, os.WriteFile(file, []byte("[default]\ncredential_process = "+script+"\n"), 0o600))
 	args := flags(t.TempDir(), "--backup=s3://bucket/prefix?region=test&endpoint=http://"+testkit.FreeAddress(t))

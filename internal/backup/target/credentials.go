@@ -1,24 +1,37 @@
 package target
 
 import (
+	"cmp"
 	"context"
 	"crypto/fips140"
 	"errors"
 	"fmt"
+	"net"
 	"net/http"
+	"net/url"
 	"os"
+	"os/exec"
+	"slices"
 	"strconv"
-	"sync"
+	"strings"
+	"sync/atomic"
 	"time"
 
+	"github.com/aws/aws-sdk-go-v2/aws"
+	"github.com/aws/aws-sdk-go-v2/aws/retry"
+	"github.com/aws/aws-sdk-go-v2/config"
+	"github.com/aws/aws-sdk-go-v2/credentials/ec2rolecreds"
+	"github.com/aws/aws-sdk-go-v2/credentials/endpointcreds"
+	"github.com/aws/aws-sdk-go-v2/credentials/processcreds"
+	"github.com/aws/aws-sdk-go-v2/credentials/stscreds"
+	"github.com/aws/aws-sdk-go-v2/feature/ec2/imds"
+	"github.com/aws/aws-sdk-go-v2/service/sts"
 	"github.com/minio/minio-go/v7/pkg/credentials"
 
 	"kvd/internal/base/bounded"
-	"kvd/internal/base/clock"
 )
 
-// The sources of short-lived credentials. These are the values of the URL's "credentials"
-// parameter.
+// The sources of short-lived credentials. These are the values of the URL's "credentials" parameter.
 const (
 	webIdentity   = "web-identity"
 	instanceRole  = "instance-role"
@@ -26,207 +39,108 @@ const (
 )
 
 const (
-	// credentialsTimeout limits one HTTP request for credentials, or one read of a file.
-	credentialsTimeout = 5 * time.Second
-	// processTimeout limits one run of a credential_process, as in the AWS SDK for Go.
-	processTimeout = time.Minute
-
-	// A source that fails transiently is tried up to maxAttempts times. The delay after the nth
-	// attempt is n times retryDelay.
-	maxAttempts = 3
-	retryDelay  = 250 * time.Millisecond
-	// minRenewalInterval prevents constant requests to a source whose credentials, according to
-	// this host's clock, have already expired when they arrive.
-	minRenewalInterval = time.Second
-
-	// maxCredentialsBytes limits the response of a source.
-	maxCredentialsBytes = 64 << 10
-	// minFIPSSecretBytes is the shortest secret that FIPS mode allows. The signer's HMAC key is
-	// "AWS4" followed by the secret, and must be at least 112 bits long.
-	minFIPSSecretBytes = 10
+	renewalTimeout     = 90 * time.Second // longer than the minute that the SDK gives a credential_process
+	minFIPSSecretBytes = 10               // the signer's HMAC key, "AWS4" and the secret, needs 112 bits
 )
 
-// transientError marks a failure of a source that may go away without an operator.
-type transientError struct {
-	error
-	final bool // the attempt was so slow that it is not retried within the same request
-}
+// sourceError is the failure of a service or process that issues credentials. It does not wrap its
+// cause, because package backup would take a truncated response for a damaged object.
+type sourceError string
+
+func (e sourceError) Error() string { return string(e) }
+func (sourceError) Unwrap() error   { return ErrUnavailable }
 
 // provider caches the credentials of one source. It renews them when half of their remaining
 // lifetime has passed. If the renewal fails, the old ones are used until they expire.
 //
 // minio-go calls a credentials.Provider under a mutex and without the caller's cancellation, so
-// a source that hangs there would block a shutdown. The library therefore only reads the cache,
+// a source that hangs there would block a shutdown. minio-go therefore only reads the last keys,
 // and the bucket calls refresh before each request. All methods are safe for concurrent use.
 type provider struct {
-	name           string // value of the URL parameter; empty for environment variables and shared files
-	fetch          func(context.Context) (credentials.Value, error)
-	processTimeout time.Duration
-	attempts       int
-	library        *credentials.Credentials // minio-go's view of the cache
-
-	fetching chan struct{} // semaphore: one caller at a time queries the source
-	reading  chan struct{} // semaphore: held until a read returns, even if it was abandoned
-
-	mu       sync.Mutex
-	keys     credentials.Value
-	fresh    bool      // there are keys, and the server has not rejected them
-	renewAt  time.Time // zero: the keys do not expire
-	renewals int       // completed so far, including failed ones
-	err      error     // result of the last renewal
+	name      string // value of the URL parameter; empty for environment variables and shared files
+	sts       string // endpoint for web identity tokens
+	transport http.RoundTripper
+	cache     *aws.CredentialsCache    // calls renew when it is due, once for all concurrent callers
+	library   *credentials.Credentials // minio-go's view of keys
+	keys      atomic.Pointer[aws.Credentials]
+	rejected  atomic.Bool // the server has denied a request with these keys
 }
 
-// newProvider returns the provider for the named source. If name is empty, the provider reads the
-// environment variables and the shared AWS files. It never falls back to another source.
 func newProvider(name, sts string, trusting http.RoundTripper, network *http.Transport) *provider {
-	direct := network.Clone()
-	direct.Proxy = nil // a proxy would respond with the role of its own host
-	p := &provider{
-		name: name, processTimeout: processTimeout, attempts: maxAttempts, fetching: make(chan struct{}, 1),
-		reading: make(chan struct{}, 1),
+	p := &provider{name: name, sts: sts, transport: trusting}
+	if name != webIdentity {
+		direct := network.Clone()
+		direct.Proxy = nil // a proxy would respond with the role of its own host
+		p.transport = direct
 	}
+	p.keys.Store(new(aws.Credentials))
+	p.cache = aws.NewCredentialsCache(aws.CredentialsProviderFunc(p.renew))
 	p.library = credentials.New(p)
-	switch name {
-	case webIdentity:
-		p.fetch = roleService{credentialsClient(trusting), p.readFile}.webIdentity(sts)
-	case instanceRole:
-		client := credentialsClient(direct)
-		seconds, badTimeout := positiveVariable("AWS_METADATA_SERVICE_TIMEOUT", int(credentialsTimeout/time.Second))
-		attempts, badAttempts := positiveVariable("AWS_METADATA_SERVICE_NUM_ATTEMPTS", maxAttempts)
-		client.Timeout = time.Duration(seconds) * time.Second
-		p.attempts = attempts
-		p.fetch = roleService{client, p.readFile}.instanceRole
-		if err := errors.Join(badTimeout, badAttempts); err != nil {
-			p.fetch = func(context.Context) (credentials.Value, error) { return credentials.Value{}, err }
-		}
-	case containerRole:
-		p.fetch = roleService{credentialsClient(direct), p.readFile}.containerRole
-	default:
-		p.fetch = p.storedKeys
-	}
 	return p
 }
 
-// positiveVariable returns the number in an environment variable, or a default if it is not set.
-func positiveVariable(name string, otherwise int) (int, error) {
-	text := os.Getenv(name)
-	if text == "" {
-		return otherwise, nil
-	}
-	n, err := strconv.ParseUint(text, 10, 16)
-	if err != nil || n == 0 {
-		return otherwise, fmt.Errorf("%s is %q; want a whole number from 1 to 65535", name, text)
-	}
-	return int(n), nil
-}
-
 // refresh queries the source if the cached credentials are missing, rejected or due for renewal.
-// Concurrent callers share one result. A transient failure is reported as ErrUnavailable.
 func (p *provider) refresh(ctx context.Context) error {
-	p.mu.Lock()
-	seen := p.renewals
-	usable := p.fresh && (p.renewAt.IsZero() || time.Now().Before(p.renewAt))
-	p.mu.Unlock()
-	if usable {
-		return nil
-	}
-	select {
-	case p.fetching <- struct{}{}:
-		defer func() { <-p.fetching }()
-	case <-ctx.Done():
-		return ctx.Err()
-	}
-	p.mu.Lock()
-	renewed := p.renewals != seen
-	err := p.err
-	p.mu.Unlock()
-	if renewed {
-		return err
-	}
-	keys, err := p.fetchWithRetries(ctx)
-	if ctx.Err() != nil {
-		return ctx.Err()
-	}
-	err = p.record(keys, err)
-	p.library.Expire()
-	return err
-}
-
-func (p *provider) fetchWithRetries(ctx context.Context) (credentials.Value, error) {
-	for attempt := 1; ; attempt++ {
-		keys, err := p.fetch(ctx)
-		if err == nil {
-			err = checkKeys(keys)
-		}
-		if failure, ok := errors.AsType[transientError](err); !ok || failure.final || attempt == p.attempts {
-			return keys, err
-		}
-		if err := clock.Sleep(ctx, time.Duration(attempt)*retryDelay); err != nil {
-			return keys, err
-		}
-	}
-}
-
-// checkKeys returns an error if keys cannot sign a request.
-func checkKeys(keys credentials.Value) error {
+	limited, cancel := context.WithTimeout(ctx, renewalTimeout)
+	defer cancel()
+	_, err := p.cache.Retrieve(limited)
 	switch {
-	case keys.AccessKeyID == "" || keys.SecretAccessKey == "":
-		return errors.New("the response has no keys")
+	case err == nil:
+		return nil
+	case ctx.Err() != nil:
+		return ctx.Err()
+	case limited.Err() != nil:
+		return sourceError(fmt.Sprintf("the bucket's credentials were not loaded within %v; check their files and source", renewalTimeout))
+	case p.name != "":
+		return fmt.Errorf("credentials=%s: %w", p.name, errors.Unwrap(err))
+	}
+	return errors.Unwrap(err) // without the cache's prefix
+}
+
+// renew queries the source. The credentials that it returns expire when the next renewal is due.
+func (p *provider) renew(ctx context.Context) (aws.Credentials, error) {
+	keys, err := p.fetch(ctx)
+	switch {
+	case err != nil:
+	case !keys.HasKeys():
+		err = sourceError("the response has no keys")
 	case fips140.Enforced() && len(keys.SecretAccessKey) < minFIPSSecretBytes: // the signer would panic
-		return fmt.Errorf("the bucket's secret access key is too short for GODEBUG=fips140=only; want at least %d characters",
+		err = fmt.Errorf("the bucket's secret access key is too short for GODEBUG=fips140=only; want at least %d characters",
 			minFIPSSecretBytes)
+	default:
+		p.rejected.Store(false)
 	}
-	return nil
-}
-
-// record stores the result of a renewal, and returns an error if no usable credentials remain.
-func (p *provider) record(keys credentials.Value, err error) error {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.renewals++
-	p.err = nil
-	p.renewAt = time.Time{}
-	if err == nil {
-		p.keys = keys
-	} else if !time.Now().Before(p.keys.Expiration) {
-		p.err = p.describe(err)
+	if err != nil {
+		keys = *p.keys.Load()
+		if p.name == instanceRole && !p.rejected.Load() {
+			// The SDK reports at most an hour of these keys' lifetime, and extends it during an outage.
+			keys, _ = new(ec2rolecreds.Provider).HandleFailToRefresh(ctx, keys, err)
+		}
+		if !time.Now().Before(keys.Expires) {
+			return keys, err
+		}
 	}
-	p.fresh = p.err == nil
-	if !p.keys.Expiration.IsZero() {
-		p.renewAt = time.Now().Add(max(time.Until(p.keys.Expiration)/2, minRenewalInterval))
-	}
-	return p.err
-}
-
-// describe returns an error with the source's name and the text of cause. It does not wrap cause,
-// because callers would mistake a missing credentials file for a missing object, and a truncated
-// response for a damaged object.
-func (p *provider) describe(cause error) error {
-	err := errors.New(cause.Error())
-	if p.name != "" {
-		err = fmt.Errorf("credentials=%s: %w", p.name, err)
-	}
-	if errors.As(cause, new(transientError)) {
-		return unavailable(err)
-	}
-	return err
+	p.keys.Store(new(keys))
+	keys.Expires = time.Now().Add(max(time.Until(keys.Expires)/2, time.Second)) // this host's clock may be ahead
+	return keys, nil
 }
 
 // invalidate makes the next refresh query the source, which may have newer credentials.
 func (p *provider) invalidate() {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.fresh = false
+	p.rejected.Store(true)
+	p.cache.Invalidate()
 }
 
-// Retrieve implements credentials.Provider. It returns what refresh has cached.
+// Retrieve implements credentials.Provider. It returns what refresh has loaded.
 func (p *provider) Retrieve() (credentials.Value, error) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.keys.AccessKeyID == "" {
-		return p.keys, errors.New("no credentials have been loaded") // empty ones would make the request anonymous
+	keys := p.keys.Load()
+	if !keys.HasKeys() {
+		return credentials.Value{}, errors.New("no credentials have been loaded") // empty ones would make the request anonymous
 	}
-	return p.keys, nil
+	return credentials.Value{
+		AccessKeyID: keys.AccessKeyID, SecretAccessKey: keys.SecretAccessKey, SessionToken: keys.SessionToken,
+		SignerType: credentials.SignatureV4,
+	}, nil
 }
 
 // RetrieveWithCredContext implements credentials.Provider.
@@ -234,35 +148,139 @@ func (p *provider) RetrieveWithCredContext(*credentials.CredContext) (credential
 	return p.Retrieve()
 }
 
-// IsExpired implements credentials.Provider. It returns false, because refresh expires the
-// library's copy explicitly.
-func (p *provider) IsExpired() bool { return false }
+// IsExpired implements credentials.Provider. It returns true, so that minio-go keeps no copy.
+func (p *provider) IsExpired() bool { return true }
 
-// readFile is os.ReadFile with a deadline. A read from a hung mount cannot be interrupted, so it
-// is abandoned, and no other read starts until it has returned.
-func (p *provider) readFile(ctx context.Context, path string) ([]byte, error) {
-	ctx, cancel := context.WithTimeout(ctx, credentialsTimeout)
-	defer cancel()
-	timeout := transientError{error: fmt.Errorf("read %s: timed out after %v", path, credentialsTimeout), final: true}
-	select {
-	case p.reading <- struct{}{}:
-	case <-ctx.Done():
-		return nil, timeout
-	}
-	var (
-		text []byte
-		err  error
-	)
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		text, err = bounded.ReadFile(path)
-		<-p.reading
+// fetch queries the named source, and no other. The SDK's default chain would try them all.
+func (p *provider) fetch(ctx context.Context) (keys aws.Credentials, err error) {
+	defer func() {
+		if recover() != nil { // endpointcreds dereferences the response "null"
+			err = sourceError("the response is malformed")
+		}
 	}()
-	select {
-	case <-done:
-		return text, err
-	case <-ctx.Done():
-		return nil, timeout
+	env, err := config.NewEnvConfig()
+	if err != nil {
+		return keys, err
 	}
+	client := &http.Client{
+		Transport: p.transport, Timeout: 5 * time.Second,
+		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }, // it would forward a token
+	}
+	var source aws.CredentialsProvider
+	var token string
+	switch p.name {
+	case webIdentity:
+		token, err = readToken("AWS_WEB_IDENTITY_TOKEN_FILE")
+		service := sts.New(sts.Options{BaseEndpoint: &p.sts, HTTPClient: client, Region: defaultRegion}) // any region will do
+		source = stscreds.NewWebIdentityRoleProvider(service, env.RoleARN, identityToken(token),
+			func(o *stscreds.WebIdentityRoleOptions) { o.RoleSessionName = env.RoleSessionName })
+	case instanceRole:
+		source, err = instanceSource(client)
+	case containerRole:
+		source, token, err = containerSource(client, &env)
+	default:
+		return storedKeys(ctx, &env)
+	}
+	if err != nil {
+		return keys, errors.New(err.Error()) // a missing file is not a missing object
+	}
+	if keys, err = source.Retrieve(ctx); err == nil {
+		return keys, nil
+	}
+	if request, ok := errors.AsType[*url.Error](err); ok {
+		err = fmt.Errorf("the request failed: %w", request.Err) // the URL's path is a secret on ECS
+	}
+	if token != "" {
+		return keys, sourceError(strings.ReplaceAll(err.Error(), token, "xxxxx"))
+	}
+	return keys, sourceError(err.Error())
+}
+
+// readToken reads the file that an environment variable names.
+func readToken(variable string) (string, error) {
+	text, err := bounded.ReadFile(os.Getenv(variable))
+	if err != nil {
+		return "", fmt.Errorf("%w; set %s to the file with the token", err, variable)
+	}
+	return strings.TrimSpace(string(text)), nil
+}
+
+type identityToken string
+
+// GetIdentityToken implements stscreds.IdentityTokenRetriever.
+func (t identityToken) GetIdentityToken() ([]byte, error) { return []byte(t), nil }
+
+// instanceSource uses only IMDSv2. AWS documents the two variables, but its SDK for Go does not read them.
+func instanceSource(client *http.Client) (aws.CredentialsProvider, error) {
+	seconds, _ := strconv.Atoi(cmp.Or(os.Getenv("AWS_METADATA_SERVICE_TIMEOUT"), "5"))
+	attempts, _ := strconv.Atoi(cmp.Or(os.Getenv("AWS_METADATA_SERVICE_NUM_ATTEMPTS"), "3"))
+	if seconds < 1 || attempts < 1 {
+		return nil, errors.New("AWS_METADATA_SERVICE_TIMEOUT and AWS_METADATA_SERVICE_NUM_ATTEMPTS must be positive whole numbers")
+	}
+	client.Timeout = time.Duration(seconds) * time.Second
+	service := imds.New(imds.Options{
+		HTTPClient: client, Retryer: retry.AddWithMaxAttempts(retry.NewStandard(), attempts),
+		EnableFallback: aws.FalseTernary, DisableDefaultTimeout: true,
+	})
+	return ec2rolecreds.New(func(o *ec2rolecreds.Options) { o.Client = service }), nil
+}
+
+// containerSource uses the agent of ECS or of EKS Pod Identity. The SDK checks its host only in the default chain.
+func containerSource(client *http.Client, env *config.EnvConfig) (_ aws.CredentialsProvider, token string, err error) {
+	if path := env.ContainerCredentialsRelativePath; path != "" {
+		env.ContainerCredentialsEndpoint = "http://169.254.170.2/" + strings.TrimPrefix(path, "/")
+	}
+	local := []string{"localhost", "169.254.170.2", "169.254.170.23", "fd00:ec2::23"}
+	u, err := url.Parse(env.ContainerCredentialsEndpoint)
+	if err != nil || u.Scheme != "https" && !slices.Contains(local, u.Hostname()) && !net.ParseIP(u.Hostname()).IsLoopback() {
+		return nil, "", errors.New("set AWS_CONTAINER_CREDENTIALS_RELATIVE_URI, or set AWS_CONTAINER_CREDENTIALS_FULL_URI " +
+			"to a URI that uses https, a loopback address or the agent of ECS or EKS")
+	}
+	token = env.ContainerAuthorizationToken
+	if os.Getenv("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE") != "" {
+		token, err = readToken("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")
+	}
+	return endpointcreds.New(u.String(), func(o *endpointcreds.Options) {
+		o.HTTPClient = client
+		o.AuthorizationToken = token
+	}), token, err
+}
+
+// storedKeys returns the keys in the environment variables, or else the keys of the profile.
+func storedKeys(ctx context.Context, env *config.EnvConfig) (keys aws.Credentials, err error) {
+	if env.Credentials.HasKeys() {
+		return env.Credentials, nil
+	}
+	name := cmp.Or(env.SharedConfigProfile, config.DefaultSharedConfigProfile)
+	keysFile := cmp.Or(env.SharedCredentialsFile, config.DefaultSharedCredentialsFilename())
+	configFile := cmp.Or(env.SharedConfigFile, config.DefaultSharedConfigFilename())
+	where := fmt.Sprintf("profile %s in %s and %s", name, keysFile, configFile)
+	profile, err := config.LoadSharedConfigProfile(ctx, name, func(o *config.LoadSharedConfigOptions) {
+		o.CredentialsFiles = []string{keysFile}
+		o.ConfigFiles = []string{configFile}
+	})
+	switch {
+	case err != nil && !errors.As(err, new(config.SharedConfigProfileNotExistError)):
+		return keys, fmt.Errorf("%s: %s", where, strings.Join(strings.Fields(err.Error()), " "))
+	case profile.Credentials.HasKeys():
+		return profile.Credentials, nil
+	case profile.CredentialProcess == "":
+		return keys, fmt.Errorf("there are no credentials for the bucket (%s has no keys or credential_process, "+
+			"or its file is missing, is unreadable or starts with a byte order mark): set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, "+
+			"or set AWS_SHARED_CREDENTIALS_FILE to a file that contains them, such as a systemd credential; "+
+			"or add credentials=%s, %s or %s to the URL", where, webIdentity, instanceRole, containerRole)
+	}
+	// The SDK's own command would share the log's standard error, and the SDK's errors quote the output.
+	keys, err = processcreds.NewProviderCommand(processcreds.NewCommandBuilderFunc(func(ctx context.Context) (*exec.Cmd, error) {
+		cmd := exec.CommandContext(ctx, "/bin/sh", "-c", profile.CredentialProcess)
+		cmd.WaitDelay = time.Second // a child of the shell may keep the output open
+		return cmd, nil
+	})).Retrieve(ctx)
+	switch {
+	case err == nil:
+		return keys, nil
+	case !errors.As(err, new(*exec.ExitError)) && !errors.As(err, new(*os.PathError)) && !errors.Is(err, exec.ErrWaitDelay):
+		err = errors.New(`it did not print JSON with "Version": 1, AccessKeyId, SecretAccessKey and an optional Expiration in RFC 3339`)
+	}
+	return keys, sourceError(fmt.Sprintf("credential_process of %s: %v; run it manually to see its output", where, err))
 }

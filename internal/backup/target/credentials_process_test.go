@@ -7,11 +7,12 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
-	"syscall"
 	"testing"
+	"testing/synctest"
 	"time"
+
+	"github.com/aws/aws-sdk-go-v2/aws"
 
 	"kvd/internal/testkit"
 )
@@ -57,15 +58,16 @@ func accessKey(t *testing.T, p *provider) string {
 	return testkit.Value(p.Retrieve())(t).AccessKeyID
 }
 
-func TestCredentialProcessAcceptsTheFormsThatAWSDocuments(t *testing.T) {
+func TestCredentialProcessAcceptsQuotedWords(t *testing.T) {
 	plain, spaced := writeScript(t, "keys", printKeys), writeScript(t, "my keys", printKeys)
 	for command, want := range map[string]string{
-		plain:                           "key:",
-		plain + " a  b":                 "key:a|b",
-		`"` + plain + ` a"`:             "key:a",
-		`"` + spaced + `"`:              "key:",
-		`"` + spaced + `" --role a`:     "key:--role|a",
-		`"` + spaced + `" a "with gap"`: "key:a|with gap",
+		plain:                              "key:",
+		plain + " a  b":                    "key:a|b",
+		`exec '` + spaced + `' 'with gap'`: "key:with gap",
+		plain + " a#b # comment":           "key:a#b",
+		`exec "` + spaced + `"`:            "key:",
+		`"` + spaced + `" --role a`:        "key:--role|a",
+		plain + ` a "with gap"`:            "key:a|with gap",
 	} {
 		p := storedProvider(t)
 		useProcess(t, command)
@@ -75,16 +77,28 @@ func TestCredentialProcessAcceptsTheFormsThatAWSDocuments(t *testing.T) {
 	}
 }
 
-func TestOnlySurroundingQuotesAreSpecialInACommand(t *testing.T) {
-	for command, want := range map[string][]string{
-		`a --b="c d" 'e f' ""`:    {"a", "--b=c d", "e f", ""},
-		`a "say \"b\""`:           {"a", `say "b"`},
-		`a it's $HOME ~ * b\c "d`: {"a", "it's", "$HOME", "~", "*", `b\c`, `"d`},
-		`a {"b":"c"} d|e`:         {"a", `{"b":"c"}`, "d|e"},
-	} {
-		if got := splitCommand(command); !slices.Equal(got, want) {
-			t.Errorf("%s: %q", command, got)
-		}
+func TestCredentialProcessRunsInAShellWithTheEnvironment(t *testing.T) {
+	p := storedProvider(t)
+	t.Setenv("ROLE", "backup")
+	useProcess(t, "UNUSED=1 "+writeScript(t, "keys", printKeys)+` $ROLE '$ROLE' ~ | cat`)
+	if got, want := accessKey(t, p), "key:backup|$ROLE|"+os.Getenv("HOME"); got != want {
+		t.Errorf("%q, want %q", got, want)
+	}
+}
+
+func TestCredentialProcessHasNoStandardInputOrError(t *testing.T) {
+	p := storedProvider(t)
+	for _, stream := range []**os.File{&os.Stdin, &os.Stderr} {
+		original := *stream
+		*stream = testkit.Value(os.Create(filepath.Join(t.TempDir(), "stream")))(t)
+		defer func() {
+			(*stream).Close()
+			*stream = original
+		}()
+	}
+	useProcess(t, writeScript(t, "keys", "set -- $(readlink /proc/$$/fd/0 /proc/$$/fd/2)\n"+printKeys))
+	if got := accessKey(t, p); got != "key:/dev/null|/dev/null" {
+		t.Error(got)
 	}
 }
 
@@ -93,7 +107,8 @@ func TestStoredCredentialsHaveAFixedOrder(t *testing.T) {
 	process := "credential_process = " + writeScript(t, "keys", printKeys)
 	for _, c := range []struct{ variable, profile, credentials, config, want string }{
 		{"variable", "", "[default]\n" + static, "", "variable"},
-		{"", "", "[default]\n" + static + process + " first", "", "key:first"},
+		{"", "", "[default]\n" + static + process, "", "static"},
+		{"", "", "[default]\n" + process, "[default]\n" + static, "static"},
 		{"", "", "[default]\n" + static, "[default]\n" + process, "static"},
 		{"", "", "", "[default]\n" + process + " config", "key:config"},
 		{"", "b", "[default]\n" + static, "[b]\n" + static + "[profile b]\n" + process + " b", "key:b"},
@@ -110,73 +125,83 @@ func TestStoredCredentialsHaveAFixedOrder(t *testing.T) {
 	}
 }
 
-func TestFailedCredentialProcessIsRetried(t *testing.T) {
+func TestFailedCredentialProcessRunsAgainForTheNextRequest(t *testing.T) {
 	p := storedProvider(t)
 	useProcess(t, writeScript(t, "keys", `[ -e "$0.ran" ] || { : >"$0.ran"; exit 1; }`+"\n"+printKeys))
+	if err := p.refresh(t.Context()); !errors.Is(err, ErrUnavailable) {
+		t.Errorf("%v, want ErrUnavailable", err)
+	}
 	accessKey(t, p)
+}
+
+func TestSharedFileWorksOrTheErrorNamesTheCause(t *testing.T) {
+	const clean = "[default]\naws_access_key_id = static\naws_secret_access_key = hush\n"
+	for _, c := range []struct{ name, text, want string }{
+		{"CRLF", strings.ReplaceAll(clean, "\n", "\r\n"), ""},
+		{"indented", strings.ReplaceAll(clean, "\n", " \n\t"), ""},
+		{"quoted", strings.NewReplacer("static", `"static"`, "hush", `"hush"`).Replace(clean), ""},
+		{"no final newline", strings.TrimSpace(clean), ""},
+		{"UTF-8 mark", "\ufeff" + clean, "byte order mark"},
+		{"UTF-16", "\xff\xfe" + strings.Join(strings.Split(clean, ""), "\x00") + "\x00", "byte order mark"},
+		{"one key", "[default]\naws_secret_access_key = hush\n", "partial credentials"},
+		{"invalid setting", clean + "max_attempts = many\n", "max_attempts"},
+		{"role", "[default]\nrole_arn = role\ncredential_source = Environment\n", "no keys or credential_process"},
+	} {
+		for _, variable := range []string{"AWS_SHARED_CREDENTIALS_FILE", "AWS_CONFIG_FILE"} {
+			p := storedProvider(t)
+			writeShared(t, variable, c.text)
+			err := p.refresh(t.Context())
+			if c.want == "" {
+				if keys := p.keys.Load(); err != nil || keys.AccessKeyID != "static" || keys.SecretAccessKey != "hush" {
+					t.Errorf("%s: %+v, %v", c.name, keys, err)
+				}
+				continue
+			}
+			testkit.Contains(t, fmt.Sprint(err), os.Getenv(variable), c.want)
+			if text := fmt.Sprint(err); strings.Contains(text, "hush") || strings.Contains(text, "\n") {
+				t.Errorf("%s: %q", c.name, text)
+			}
+		}
+	}
 }
 
 func TestErrorsOfACredentialProcessNameTheCauseAndNoSecret(t *testing.T) {
 	for command, want := range map[string]string{
-		writeScript(t, "keys", "echo hush; echo hush >&2; exit 3"): "keys failed: exit status 3",
-		writeScript(t, "keys", `echo '{"Expiration":"hush"}'`):     "keys did not print JSON",
-		writeScript(t, "keys", "yes hush"):                         "keys printed more than",
-		filepath.Join(t.TempDir(), "missing"):                      "missing: no such file",
-		"TOKEN=hush keys":                                          "not run by a shell",
+		writeScript(t, "keys", "echo hush; echo hush >&2; exit 3"):                       "exit status 3",
+		writeScript(t, "keys", `echo '{"Expiration":"hush"}'`):                           "it did not print JSON",
+		filepath.Join(t.TempDir(), "missing"):                                            "exit status 127",
+		writeScript(t, "keys", `echo '{"AccessKeyId":"hush","SecretAccessKey":"hush"}'`): `"Version": 1`,
+		writeScript(t, "keys", printKeys+"; while echo; do sleep 1; done &"):             "WaitDelay expired",
 	} {
 		p := storedProvider(t)
 		useProcess(t, command+" --password hush")
 		text := fmt.Sprint(p.refresh(t.Context()))
-		testkit.Contains(t, text, "credential_process of [default] in "+os.Getenv("AWS_SHARED_CREDENTIALS_FILE"), want)
+		testkit.Contains(t, text, "credential_process of profile default in "+os.Getenv("AWS_SHARED_CREDENTIALS_FILE"), want)
 		if strings.Contains(text, "hush") {
 			t.Errorf("a secret is quoted: %s", text)
 		}
 	}
 }
 
-func TestHangingCredentialProcessTimesOut(t *testing.T) {
+// A read of a file cannot be interrupted, and would stop synctest's clock. A source that ignores its context stands in for it.
+func TestRenewalThatCannotBeInterruptedTimesOutAndRunsOnce(t *testing.T) {
 	p := storedProvider(t)
-	p.processTimeout = 50 * time.Millisecond
-	useProcess(t, writeScript(t, "keys", "exec sleep 600"))
-	if err := p.refresh(t.Context()); !errors.Is(err, ErrUnavailable) || !strings.Contains(err.Error(), "keys timed out after 50ms") {
-		t.Error(err)
-	}
-}
-
-func TestCancellationKillsACredentialProcessAndItsChildren(t *testing.T) {
-	if hasTerminal() {
-		testkit.SkipExpected(t, "it runs without a controlling terminal, where the process has its own group")
-	}
-	p := storedProvider(t)
-	script := writeScript(t, "keys", `sleep 600 & echo $! >"$0.new"; mv "$0.new" "$0.pid"; wait`)
-	useProcess(t, script)
-	ctx, cancel := context.WithCancel(t.Context())
-	defer cancel()
-	result := make(chan error, 1)
-	go func() { result <- p.refresh(ctx) }()
-	var pid []byte
-	testkit.Eventually(t, "the child runs", func() bool {
-		pid, _ = os.ReadFile(script + ".pid")
-		return len(pid) > 0
+	t.Setenv("AWS_ACCESS_KEY_ID", "key")
+	t.Setenv("AWS_SECRET_ACCESS_KEY", "secret")
+	synctest.Test(t, func(t *testing.T) {
+		started := 0
+		p.cache = aws.NewCredentialsCache(aws.CredentialsProviderFunc(func(ctx context.Context) (aws.Credentials, error) {
+			started++
+			time.Sleep(renewalTimeout * 5 / 2)
+			return p.renew(ctx)
+		}))
+		for range 2 {
+			if err := p.refresh(t.Context()); !errors.Is(err, ErrUnavailable) {
+				t.Errorf("%v, want ErrUnavailable", err)
+			}
+		}
+		if got := accessKey(t, p); got != "key" || started != 1 {
+			t.Errorf("%q after %d renewals", got, started)
+		}
 	})
-	cancel()
-	if err := testkit.Receive(t, "the result", result); !errors.Is(err, context.Canceled) {
-		t.Error(err)
-	}
-	testkit.Eventually(t, "the child has exited", func() bool {
-		stat, err := os.ReadFile("/proc/" + strings.TrimSpace(string(pid)) + "/stat")
-		return err != nil || strings.Contains(string(stat), ") Z ")
-	})
-}
-
-func TestHangingCredentialsFileTimesOut(t *testing.T) {
-	p := storedProvider(t)
-	fifo := filepath.Join(t.TempDir(), "credentials")
-	testkit.Must(t, syscall.Mkfifo(fifo, 0o600))
-	writer := testkit.Value(os.OpenFile(fifo, os.O_RDWR, 0))(t)
-	defer writer.Close() // ends the abandoned read
-	t.Setenv("AWS_SHARED_CREDENTIALS_FILE", fifo)
-	if err := p.refresh(t.Context()); !errors.Is(err, ErrUnavailable) || !strings.Contains(err.Error(), fifo+": timed out") {
-		t.Error(err)
-	}
 }

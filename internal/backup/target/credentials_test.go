@@ -27,7 +27,7 @@ func issuer(s *store) rule {
 		})
 		fmt.Fprintf(w, format, key, time.Now().Add(time.Hour).UTC().Format(time.RFC3339))
 	}
-	const asJSON = `{"AccessKeyId":%q,"SecretAccessKey":"secret","Token":"session","Expiration":%q}`
+	const asJSON = `{"Code":"Success","AccessKeyId":%q,"SecretAccessKey":"secret","Token":"session","Expiration":%q}`
 	return func(w http.ResponseWriter, r *http.Request, next http.HandlerFunc) {
 		known := r.Header.Get("X-aws-ec2-metadata-token") == "imds"
 		switch path := r.URL.Path; {
@@ -38,6 +38,7 @@ func issuer(s *store) rule {
 				`<AccessKeyId>%s</AccessKeyId><SecretAccessKey>secret</SecretAccessKey><SessionToken>session</SessionToken><Expiration>%s</Expiration>`+
 				`</Credentials></AssumeRoleWithWebIdentityResult></AssumeRoleWithWebIdentityResponse>`)
 		case r.Method == http.MethodPut && path == "/latest/api/token":
+			w.Header().Set("X-Aws-Ec2-Metadata-Token-Ttl-Seconds", "300")
 			fmt.Fprint(w, "imds")
 		case known && path == "/latest/meta-data/iam/security-credentials/":
 			fmt.Fprintln(w, "role")
@@ -57,7 +58,7 @@ func offerAll(t *testing.T) {
 	t.Setenv("AWS_WEB_IDENTITY_TOKEN_FILE", token)
 	t.Setenv("AWS_ROLE_ARN", "role")
 	t.Setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", "http://instance.test")
-	t.Setenv("AWS_CONTAINER_CREDENTIALS_FULL_URI", "http://container.test/pod")
+	t.Setenv("AWS_CONTAINER_CREDENTIALS_FULL_URI", "http://127.0.0.1/pod")
 	t.Setenv("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", token)
 }
 
@@ -66,7 +67,7 @@ func TestShortLivedCredentialsComeFromTheNamedSourceAndAreRenewed(t *testing.T) 
 		"credentials=web-identity":                              "POST sts.test.amazonaws.com/",
 		"credentials=web-identity&endpoint=http://store.test":   "POST store.test/",
 		"credentials=instance-role&endpoint=http://store.test":  "PUT instance.test/latest/api/token",
-		"credentials=container-role&endpoint=http://store.test": "GET container.test/pod",
+		"credentials=container-role&endpoint=http://store.test": "GET 127.0.0.1/pod",
 	} {
 		t.Run(query, func(t *testing.T) {
 			withStore(t, func(t *testing.T, s *store) {
@@ -82,9 +83,9 @@ func TestShortLivedCredentialsComeFromTheNamedSourceAndAreRenewed(t *testing.T) 
 					{0, issuing, true, true},
 					{29 * time.Minute, issuing, false, true},
 					{2 * time.Minute, issuing, true, true},
-					{31 * time.Minute, down, true, true}, // The cached credentials are still valid.
-					{30 * time.Minute, down, true, false},
-					{0, issuing, true, true},
+					{31 * time.Minute, down, true, true},                         // The cached credentials are still valid.
+					{30 * time.Minute, down, true, at.keys.name == instanceRole}, // See TestInstanceKeysOutlastAnOutageUntilTheyAreRejected.
+					{10 * time.Minute, issuing, true, true},
 				} {
 					time.Sleep(step.after)
 					s.follow(step.rule)
