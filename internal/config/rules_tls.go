@@ -9,6 +9,8 @@ import (
 	"net/url"
 	"slices"
 	"strings"
+
+	"kvd/internal/base/pemfile"
 )
 
 func checkTLS(c *Config, reject rejectFunc) {
@@ -146,14 +148,12 @@ func (c *Config) checkFiles(readFile func(string) ([]byte, error)) (errs Errors)
 	if err != nil {
 		return nil // the administrator may lack access to what the service can read
 	}
-	block, rest := pem.Decode(text)
-	for block != nil && block.Type != "CERTIFICATE" { // the key may come first
-		block, rest = pem.Decode(rest)
-	}
-	if block == nil {
+	blocks := pemfile.Blocks(text)
+	first := slices.IndexFunc(blocks, func(b *pem.Block) bool { return b.Type == "CERTIFICATE" }) // the key may come first
+	if first < 0 {
 		return nil
 	}
-	cert, err := x509.ParseCertificate(block.Bytes)
+	cert, err := x509.ParseCertificate(blocks[first].Bytes)
 	if err != nil {
 		return nil
 	}

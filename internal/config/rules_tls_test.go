@@ -42,7 +42,8 @@ func TestCheckRejectsProxyCertificateWithCommonName(t *testing.T) {
 		der := testkit.Value(x509.CreateCertificate(rand.Reader, form, form, public, key))(t)
 		return string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY"})) + string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}))
 	}
-	there := files{"/root.pem": certificate("root"), "/proxy.pem": certificate(""), "/broken.pem": "no certificate"}
+	inUTF16 := testkit.SavedForms(t, certificate("root"))["UTF-16LE"]
+	there := files{"/root.pem": inUTF16, "/proxy.pem": certificate(""), "/broken.pem": "no certificate"}
 	own := func(file string) []string { return []string{"--cert-file=" + file, "--key-file=" + file} }
 	shown := func(file string) []string { return []string{"--client-cert-file=" + file, "--client-key-file=" + file} }
 	for what, c := range map[string]struct {

@@ -14,8 +14,8 @@ import (
 	"time"
 	"unicode"
 
-	"kvd/internal/base/bounded"
 	"kvd/internal/base/clock"
+	"kvd/internal/base/pemfile"
 	"kvd/internal/config"
 	"kvd/internal/doctor/notice"
 	"kvd/internal/pki"
@@ -84,7 +84,7 @@ func (w *splitBrainWatch) recordCertificates() error {
 	if err != nil {
 		return err
 	}
-	w.recovery.CAs, err = bounded.ReadFile(w.config.PeerTLS.TrustedCAFile)
+	w.recovery.CAs, err = pemfile.Read(w.config.PeerTLS.TrustedCAFile)
 	if err != nil {
 		return err
 	}

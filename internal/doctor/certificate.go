@@ -16,7 +16,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/dustin/go-humanize/english"
 
-	"kvd/internal/base/bounded"
+	"kvd/internal/base/pemfile"
 	"kvd/internal/pki/clientcert"
 	"kvd/internal/transport/localhost"
 )
@@ -116,7 +116,7 @@ type Validity struct {
 
 // ReadValidity returns the validity period of the first certificate in a PEM file.
 func ReadValidity(file string) (Validity, error) {
-	text, err := bounded.ReadFile(file)
+	text, err := pemfile.Read(file)
 	if err != nil {
 		return Validity{}, err
 	}

@@ -36,6 +36,7 @@ func TestValidityIsReadFromUntrustedCertificates(t *testing.T) {
 		}
 		file := filepath.Join(t.TempDir(), "me.crt")
 		testkit.Must(t, os.WriteFile(file, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}), 0o600))
+		testkit.SaveAsUTF16(t, file)
 		if got, err := ReadValidity(file); err != nil || !got.NotAfter.Equal(want) {
 			t.Errorf("our own certificate ends %v (%v), not %v", got, err, want)
 		}

@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"time"
 
-	"kvd/internal/base/bounded"
+	"kvd/internal/base/pemfile"
 )
 
 // ErrExternal means that the cluster's certificates come from an external CA, so kvd cannot issue,
@@ -42,7 +42,7 @@ func (k *keys) pinnedCertificate() (*x509.Certificate, error) {
 	case k.externalCert == "":
 		return k.members[0].cert, nil
 	}
-	text, err := bounded.ReadFile(k.externalCert)
+	text, err := pemfile.Read(k.externalCert)
 	if err != nil {
 		return nil, err
 	}

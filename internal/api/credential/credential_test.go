@@ -346,3 +346,14 @@ func TestOnlyAUseExtendsATokenOnOtherMembers(t *testing.T) {
 		now = now.Add(ttl / 4)
 	}
 }
+
+func TestJWTDecodesPEMKeysButNotHMACSecrets(t *testing.T) {
+	ca := testkit.NewCA(t)
+	testkit.SaveAsUTF16(t, ca.CertFile, ca.KeyFile)
+	testkit.Value(NewJWT(JWTSpec{Method: "ES256", PrivateKey: ca.KeyFile, PublicKey: ca.CertFile}, nil))(t)
+
+	j := testkit.Value(NewJWT(JWTSpec{Method: "HS256", PrivateKey: ca.KeyFile}, nil))(t)
+	if secret, _ := j.signingKey.([]byte); string(secret) != testkit.Read(t, ca.KeyFile) {
+		t.Error("the secret is not the file's bytes")
+	}
+}

@@ -17,6 +17,7 @@ import (
 	"github.com/golang-jwt/jwt/v5"
 
 	"kvd/internal/base/bounded"
+	"kvd/internal/base/pemfile"
 )
 
 var (
@@ -194,14 +195,14 @@ func parseKeyPair[Private interface{ Public() crypto.PublicKey }, Public interfa
 		return errMissingKey
 	}
 	if len(private) > 0 {
-		key, err := parsePrivate(private)
+		key, err := parsePrivate(pemfile.Normalize(private))
 		if err != nil {
 			return fmt.Errorf("private key: %w", err)
 		}
 		j.signingKey, j.verificationKey = key, key.Public()
 	}
 	if len(public) > 0 {
-		key, err := parsePublic(public)
+		key, err := parsePublic(pemfile.Normalize(public))
 		if err != nil {
 			return fmt.Errorf("public key: %w", err)
 		}

@@ -31,6 +31,7 @@ func TestCABundleMakesAPrivateCertificateTrusted(t *testing.T) {
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "secret")
 	url := "s3://backups/p?region=test&endpoint=" + server.URL
 
+	testkit.SaveAsUTF16(t, bundle)
 	t.Setenv("AWS_CA_BUNDLE", bundle)
 	at := testkit.Value(Parse(url))(t)
 	if got := names(t, at, ""); len(got) != 1 || got[0] != "a" {

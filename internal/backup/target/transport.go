@@ -3,7 +3,6 @@ package target
 import (
 	"bytes"
 	"context"
-	"crypto/x509"
 	"encoding/xml"
 	"errors"
 	"fmt"
@@ -15,7 +14,7 @@ import (
 
 	"github.com/minio/minio-go/v7"
 
-	"kvd/internal/base/bounded"
+	"kvd/internal/base/pemfile"
 )
 
 const (
@@ -82,13 +81,9 @@ func (t *bundleTransport) load() (*http.Transport, error) {
 	if t.trusting != nil {
 		return t.trusting, nil
 	}
-	text, err := bounded.ReadFile(t.bundle)
+	roots, err := pemfile.ReadRoots(t.bundle)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", errBundle, err)
-	}
-	roots := x509.NewCertPool()
-	if !roots.AppendCertsFromPEM(text) {
-		return nil, fmt.Errorf("%w: %s contains no PEM certificate", errBundle, t.bundle)
 	}
 	t.trusting = t.network.Clone()
 	t.trusting.TLSClientConfig.RootCAs = roots

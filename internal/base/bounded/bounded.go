@@ -5,8 +5,6 @@ package bounded
 import (
 	"bufio"
 	"bytes"
-	"cmp"
-	"crypto/tls"
 	"errors"
 	"fmt"
 	"io"
@@ -110,27 +108,6 @@ func readFile[F fs.File](open func(string) (F, error), path string, limit int64)
 	return content.Bytes(), err
 }
 
-// CheckFiles rejects files above FileBytes that a library is about to read. It leaves all other errors to
-// that library, and reads nothing, because a pipe can be read only once.
-func CheckFiles(paths ...string) error {
-	for _, path := range paths {
-		if info, err := os.Stat(path); err == nil && info.Size() > FileBytes {
-			return fileTooLarge(path, FileBytes)
-		}
-	}
-	return nil
-}
-
 func fileTooLarge(path string, limit int64) error {
 	return &fs.PathError{Op: "read", Path: path, Err: &tooLargeError{limit}}
-}
-
-// LoadKeyPair is like tls.LoadX509KeyPair, up to FileBytes for each file.
-func LoadKeyPair(certFile, keyFile string) (tls.Certificate, error) {
-	cert, certErr := ReadFile(certFile)
-	key, keyErr := ReadFile(keyFile)
-	if err := cmp.Or(certErr, keyErr); err != nil {
-		return tls.Certificate{}, err
-	}
-	return tls.X509KeyPair(cert, key)
 }

@@ -12,8 +12,11 @@ package apiclient
 import (
 	"cmp"
 	"context"
+	"crypto/tls"
+	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
@@ -21,7 +24,7 @@ import (
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
 
-	"kvd/internal/base/bounded"
+	"kvd/internal/base/pemfile"
 	"kvd/internal/base/textfile"
 	"kvd/internal/transport/httpproxy"
 )
@@ -88,12 +91,37 @@ func (c Credentials) Dial(ctx context.Context, endpoints []string) (*clientv3.Cl
 	return client, nil
 }
 
-// newClientConfig is like clientv3.NewClientConfig, which reads the TLS files without a limit.
+// newClientConfig is like clientv3.NewClientConfig, but loads the TLS files with package pemfile.
 func newClientConfig(spec *clientv3.ConfigSpec, log *zap.Logger) (*clientv3.Config, error) {
-	if files := spec.Secure; files != nil {
-		if err := bounded.CheckFiles(files.Cacert, files.Cert, files.Key); err != nil {
+	files := spec.Secure
+	if files == nil || files.Cacert+files.Cert+files.Key == "" {
+		return clientv3.NewClientConfig(spec, log)
+	}
+	withoutFiles := *spec
+	withoutFiles.Secure = &clientv3.SecureConfig{ServerName: files.ServerName, InsecureSkipVerify: files.InsecureSkipVerify}
+	cfg, err := clientv3.NewClientConfig(&withoutFiles, log)
+	if err != nil {
+		return nil, err
+	}
+	if files.Cert != "" || files.Key != "" {
+		// Each handshake reads the files again, so that a long-running command presents a renewed certificate.
+		cfg.TLS.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+			pair, err := pemfile.ReadKeyPair(files.Cert, files.Key)
+			return &pair, err
+		}
+		if _, err := cfg.TLS.GetClientCertificate(nil); err != nil {
 			return nil, err
 		}
 	}
-	return clientv3.NewClientConfig(spec, log)
+	if files.Cacert != "" {
+		trusted, err := pemfile.ReadCertificates(files.Cacert)
+		// etcdctl accepts a file without certificates, which works as long as no server is verified.
+		mayUseTLS := slices.ContainsFunc(spec.Endpoints, func(e string) bool { return !strings.HasPrefix(e, "http://") })
+		isHarmless := errors.Is(err, pemfile.ErrNoCertificate) && (files.InsecureSkipVerify || !mayUseTLS)
+		if err != nil && !isHarmless {
+			return nil, err
+		}
+		cfg.TLS.RootCAs = pemfile.Pool(trusted)
+	}
+	return cfg, nil
 }

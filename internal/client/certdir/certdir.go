@@ -13,6 +13,7 @@ import (
 
 	"kvd/internal/base/atomicfile"
 	"kvd/internal/base/bounded"
+	"kvd/internal/base/pemfile"
 	"kvd/internal/base/textfile"
 	"kvd/internal/pki/clientcert"
 )
@@ -55,7 +56,7 @@ func open(path string, files fs.FS) (*Dir, error) {
 	users, err := usersIn(files)
 	// Certificates that are added later must not stop a renewal.
 	renewable := slices.DeleteFunc(slices.Clone(users), func(user string) bool {
-		text, _ := bounded.ReadFS(files, user+".crt") // An unreadable file is not renewable.
+		text, _ := readPEM(files, user+".crt") // An unreadable file is not renewable.
 		return !clientcert.IsRenewablePEM(text)
 	})
 	if len(renewable) == 1 {
@@ -78,6 +79,12 @@ func open(path string, files fs.FS) (*Dir, error) {
 		return nil, fmt.Errorf("%s: %w; the file must list the members' client URLs, one per line", filepath.Join(path, endpointsFile), err)
 	}
 	return &Dir{Path: path, User: users[0], Endpoints: endpoints}, nil
+}
+
+// readPEM is like pemfile.Read, but reads through files, which confines a renewal to its directory.
+func readPEM(files fs.FS, name string) ([]byte, error) {
+	data, err := bounded.ReadFS(files, name)
+	return pemfile.Normalize(data), err
 }
 
 // CA returns the path of the trust bundle.

@@ -16,7 +16,7 @@ import (
 	"time"
 
 	"kvd/internal/base/atomicfile"
-	"kvd/internal/base/bounded"
+	"kvd/internal/base/pemfile"
 	"kvd/internal/pki/clientcert"
 	"kvd/internal/transport/localhost"
 )
@@ -75,9 +75,9 @@ func Renew(ctx context.Context, path string, timeout time.Duration) (Result, err
 }
 
 func (r *renewal) load() (err error) {
-	caPEM, caErr := bounded.ReadIn(r.root, caFile)
-	certPEM, certErr := bounded.ReadIn(r.root, r.User+".crt")
-	r.keyPEM, err = bounded.ReadIn(r.root, r.User+".key")
+	caPEM, caErr := readPEM(r.root.FS(), caFile)
+	certPEM, certErr := readPEM(r.root.FS(), r.User+".crt")
+	r.keyPEM, err = readPEM(r.root.FS(), r.User+".key")
 	if err := errors.Join(caErr, certErr, err); err != nil {
 		return err
 	}
@@ -86,7 +86,7 @@ func (r *renewal) load() (err error) {
 	case err != nil:
 		return fmt.Errorf("load %s.crt and %[1]s.key: %w", r.User, err)
 	case !r.trusted.AppendCertsFromPEM(caPEM):
-		return errors.New(caFile + " has no PEM-encoded certificate")
+		return fmt.Errorf("%s: %w", caFile, pemfile.ErrNoCertificate)
 	case !clientcert.IsRenewable(cert):
 		return fmt.Errorf("%s.crt is not renewable; %s", r.User, remedyReissue)
 	case time.Now().After(cert.NotAfter):

@@ -35,10 +35,12 @@ func TestRenewalSkipsASignerWhoseCertificateIsNotValidYet(t *testing.T) {
 		}))
 		t.Cleanup(server.Close)
 		write(caFile, string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw})))
+		testkit.SaveAsUTF16(t, filepath.Join(dir, caFile))
 		return server.URL + "\n"
 	}
 	write("app.key", testkit.Read(t, app.KeyFile))
-	old, fresh, ahead := issue(-200*day), issue(0), signer(issue(20*day))
+	testkit.SaveAsUTF16(t, filepath.Join(dir, "app.key"))
+	old, fresh, ahead := "\ufeff"+issue(-200*day), issue(0), signer(issue(20*day))
 	for name, c := range map[string]struct {
 		endpoints, want string
 		fails           bool

@@ -3,7 +3,6 @@ package provision
 import (
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"net/http"
@@ -16,7 +15,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"kvd/internal/base/bounded"
+	"kvd/internal/base/pemfile"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/cluster/quorum"
 	"kvd/internal/cluster/survey"
@@ -245,15 +244,13 @@ func surveyMembers(ctx context.Context, c *config.Config) (*doctor.Cluster, erro
 // clientTLS returns a TLS client configuration that presents a certificate and trusts the CAs in
 // trustedFile.
 func clientTLS(certFile, keyFile, trustedFile string) (*tls.Config, error) {
-	cert, err := bounded.LoadKeyPair(certFile, keyFile)
+	cert, err := pemfile.ReadKeyPair(certFile, keyFile)
 	if err != nil {
 		return nil, err
 	}
-	trusted, err := bounded.ReadFile(trustedFile)
+	roots, err := pemfile.ReadRoots(trustedFile)
 	if err != nil {
 		return nil, err
 	}
-	roots := x509.NewCertPool()
-	roots.AppendCertsFromPEM(trusted)
 	return &tls.Config{Certificates: []tls.Certificate{cert}, RootCAs: roots}, nil
 }

@@ -11,6 +11,7 @@ import (
 	"strconv"
 	"syscall"
 
+	"kvd/internal/base/pemfile"
 	"kvd/internal/pki/parentca"
 	"kvd/internal/storage/datadir"
 	"kvd/internal/transport/listen"
@@ -44,7 +45,7 @@ func (f *ExternalFiles) read(caFile string) (*externalCertificate, error) {
 	if len(problems) > 0 {
 		return nil, errors.Join(problems...)
 	}
-	c := &externalCertificate{hostname: f.Hostname, roots: x509.NewCertPool()}
+	c := &externalCertificate{hostname: f.Hostname}
 	for _, file := range []struct {
 		from string
 		to   *string
@@ -62,9 +63,7 @@ func (f *ExternalFiles) read(caFile string) (*externalCertificate, error) {
 	if err != nil {
 		return nil, err
 	}
-	for _, cert := range trusted {
-		c.roots.AddCert(cert)
-	}
+	c.roots = pemfile.Pool(trusted)
 	c.chain, err = parentca.ReadCertificates(c.certFile)
 	if err != nil {
 		return nil, err
@@ -100,10 +99,7 @@ func (c *externalCertificate) check(address string, owner *datadir.Owner) (probl
 // verifyMember checks that the external CA issued a certificate chain, and that it identifies a
 // member.
 func (c *externalCertificate) verifyMember(chain []*x509.Certificate) error {
-	intermediates := x509.NewCertPool()
-	for _, cert := range chain[1:] {
-		intermediates.AddCert(cert)
-	}
+	intermediates := pemfile.Pool(chain[1:])
 	// Members act as both TLS servers and TLS clients.
 	for _, usage := range []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth} {
 		options := x509.VerifyOptions{Roots: c.roots, Intermediates: intermediates, KeyUsages: []x509.ExtKeyUsage{usage}}

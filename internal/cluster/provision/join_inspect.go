@@ -12,7 +12,7 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"kvd/internal/base/bounded"
+	"kvd/internal/base/pemfile"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/cluster/hoststate"
 	"kvd/internal/cluster/survey"
@@ -183,7 +183,7 @@ func (j *join) hasRemovedAny(ctx context.Context, members []member.Member) bool 
 // built-in CA. A cluster that was restored without the CA keys has a new CA, but still trusts the old
 // one for clients.
 func (j *join) hasKeptClientsCA(ctx context.Context, known []member.Member) bool {
-	cert, err := bounded.LoadKeyPair(j.data.tlsPath(pki.ClientFile), j.data.tlsPath(pki.KeyFile))
+	cert, err := pemfile.ReadKeyPair(j.data.tlsPath(pki.ClientFile), j.data.tlsPath(pki.KeyFile))
 	if err != nil {
 		return false
 	}

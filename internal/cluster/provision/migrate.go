@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"kvd/internal/base/bounded"
+	"kvd/internal/base/pemfile"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
 	"kvd/internal/pki"
@@ -137,7 +138,7 @@ func (m *migration) previousTrust() (pki.PreviousTrust, error) {
 		return b, nil
 	}
 	var err error
-	b.Members, err = bounded.ReadFile(m.config.PeerTLS.TrustedCAFile)
+	b.Members, err = pemfile.Read(m.config.PeerTLS.TrustedCAFile)
 	if err != nil || !m.managed {
 		return b, err
 	}
@@ -160,11 +161,11 @@ func (m *migration) install(signed *pki.Certificates) error {
 	if !m.plaintext {
 		name, text = pki.PreviousCertFile, nil
 		for _, file := range []string{m.config.PeerTLS.CertFile, m.config.PeerTLS.KeyFile} {
-			part, err := bounded.ReadFile(file)
+			part, err := pemfile.Read(file)
 			if err != nil {
 				return err
 			}
-			text = append(append(text, part...), '\n')
+			text = append(text, part...)
 		}
 	}
 	if err := m.data.writeTLS(name, text); err != nil {

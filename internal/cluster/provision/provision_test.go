@@ -119,3 +119,13 @@ func TestServiceOwnsTokensInDataDirectoryCreatedByRoot(t *testing.T) {
 		t.Errorf("the user does not own %q", others)
 	}
 }
+
+func TestClientTLSReadsFilesInUTF16(t *testing.T) {
+	ca := testkit.NewCA(t)
+	own := ca.Issue("own")
+	testkit.SaveAsUTF16(t, ca.CertFile, own.CertFile, own.KeyFile)
+	c := testkit.Value(clientTLS(own.CertFile, own.KeyFile, ca.CertFile))(t)
+	if !c.RootCAs.Equal(ca.Pool()) || !c.Certificates[0].Leaf.Equal(own.X509) {
+		t.Error("the configuration has other certificates")
+	}
+}

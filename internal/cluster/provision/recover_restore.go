@@ -15,6 +15,7 @@ import (
 	"kvd/internal/backup/restore"
 	"kvd/internal/backup/target"
 	"kvd/internal/base/bounded"
+	"kvd/internal/base/pemfile"
 	"kvd/internal/base/prose"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
@@ -338,7 +339,7 @@ func (r *restoration) formerMembers(source offline.Contents) []member.ID {
 	if r.createsCA() {
 		return survey.MembersOf(source.Members).IDs()
 	}
-	certificate, _ := bounded.ReadFile(r.config.PeerTLS.CertFile) // A new host has none.
+	certificate, _ := pemfile.Read(r.config.PeerTLS.CertFile) // A new host has none.
 	own := pki.MemberIn(certificate)
 	if hasBuiltinCA := own != 0 || r.data.has(pki.KeysFile); !hasBuiltinCA {
 		return nil

@@ -17,7 +17,7 @@ import (
 	"strings"
 
 	"kvd/internal/base/atomicfile"
-	"kvd/internal/base/bounded"
+	"kvd/internal/base/pemfile"
 	"kvd/internal/storage/vfs"
 )
 
@@ -76,7 +76,7 @@ func (k *unsavedKey) save() error {
 // key loads the private key from the named file, or generates one if the file is missing or empty.
 // It also returns a certificate signing request for that key.
 func (d OutputDir) key(name, of string) (*unsavedKey, []byte, error) {
-	text, err := bounded.ReadFile(d.Path(name))
+	text, err := pemfile.Read(d.Path(name))
 	if errors.Is(err, fs.ErrNotExist) || err == nil && len(text) == 0 {
 		fresh, request, err := newClientKey(of)
 		return &unsavedKey{d, name, fresh}, request, err

@@ -34,6 +34,18 @@ func TestRenewalKeepsFileModesAndReplacesEmptyKey(t *testing.T) {
 	}
 }
 
+func TestRenewalKeepsAKeyInUTF16(t *testing.T) {
+	dir := OutputDir(t.TempDir())
+	c := Client{Call: func(string, string, any, any) error { return nil }}
+	files := testkit.Value(c.IssueClient(dir, "ann", time.Hour, false))(t)
+	testkit.SaveAsUTF16(t, files.Key)
+	before := testkit.Read(t, files.Key)
+	testkit.Value(c.IssueClient(dir, "ann", time.Hour, false))(t)
+	if testkit.Read(t, files.Key) != before {
+		t.Error("the key has changed")
+	}
+}
+
 func TestAnyListedClientCausesAQuestionOnlyAtATerminal(t *testing.T) {
 	f := rotationFacts{state: Rotation{Step: "replacing"}, cutOff: Dependents{Clients: []Use{{User: "job", Idle: time.Second}}}}
 	for _, interactive := range []bool{false, true} {

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"kvd/internal/base/bounded"
+	"kvd/internal/base/pemfile"
 	"kvd/internal/pki/clientcert"
 )
 
@@ -37,7 +37,7 @@ func (c Client) signClient(csr []byte, user string, validity time.Duration, rene
 
 // HasRenewable reports whether the directory has a renewable certificate for a user.
 func (d OutputDir) HasRenewable(user string) bool {
-	text, err := bounded.ReadFile(d.Path(user + ".crt"))
+	text, err := pemfile.Read(d.Path(user + ".crt"))
 	return err == nil && clientcert.IsRenewablePEM(text)
 }
 

@@ -1,35 +1,15 @@
 package parentca
 
 import (
-	"bytes"
 	"crypto"
 	"crypto/x509"
-	"encoding/pem"
 	"errors"
 	"fmt"
 	"strings"
 
 	"kvd/internal/base/bounded"
+	"kvd/internal/base/pemfile"
 )
-
-// blocks returns the PEM blocks of a file. It tolerates a byte order mark, CRLF, indentation and surrounding text.
-func blocks(text []byte) (all []*pem.Block) {
-	text = bytes.TrimPrefix(text, []byte("\ufeff"))
-	var lines []string
-	for line := range strings.Lines(string(text)) {
-		lines = append(lines, strings.TrimSpace(line))
-	}
-	text = []byte(strings.Join(lines, "\n") + "\n")
-	for block, rest := pem.Decode(text); block != nil; block, rest = pem.Decode(rest) {
-		all = append(all, block)
-	}
-	return all
-}
-
-// isUTF16 reports whether text begins with a UTF-16 byte order mark.
-func isUTF16(text []byte) bool {
-	return bytes.HasPrefix(text, []byte{0xff, 0xfe}) || bytes.HasPrefix(text, []byte{0xfe, 0xff})
-}
 
 // ReadCertificates returns the certificates in a PEM or DER file.
 func ReadCertificates(path string) (certs []*x509.Certificate, err error) {
@@ -37,7 +17,7 @@ func ReadCertificates(path string) (certs []*x509.Certificate, err error) {
 	if err != nil {
 		return nil, err
 	}
-	for _, block := range blocks(text) {
+	for _, block := range pemfile.Blocks(text) {
 		if block.Type != "CERTIFICATE" {
 			continue
 		}
@@ -50,10 +30,7 @@ func ReadCertificates(path string) (certs []*x509.Certificate, err error) {
 	if len(certs) == 0 {
 		certs, err = x509.ParseCertificates(text)
 	}
-	switch {
-	case isUTF16(text):
-		return nil, fmt.Errorf("%s is encoded in UTF-16; save it as plain ASCII or UTF-8 text", path)
-	case err != nil || len(certs) == 0:
+	if err != nil || len(certs) == 0 {
 		return nil, fmt.Errorf("%s contains no PEM or DER certificate (to convert a .p7b file: "+
 			"openssl pkcs7 -print_certs -in FILE)", path)
 	}
@@ -67,7 +44,7 @@ func ReadKey(path string) (crypto.Signer, error) {
 	if err != nil {
 		return nil, err
 	}
-	for _, block := range blocks(text) {
+	for _, block := range pemfile.Blocks(text) {
 		if block.Type == "ENCRYPTED PRIVATE KEY" || strings.Contains(block.Headers["Proc-Type"], "ENCRYPTED") {
 			return nil, fmt.Errorf("the key in %s is encrypted; decrypt it without writing a file by passing "+
 				"--ca-key=<(openssl pkey -in %[1]s)", path)

@@ -16,7 +16,6 @@ import (
 	"strings"
 	"testing"
 	"time"
-	"unicode/utf16"
 
 	"kvd/internal/testkit"
 )
@@ -58,9 +57,10 @@ func TestReadAcceptsCommonFileEncodings(t *testing.T) {
 	for what, certs := range map[string]string{
 		"as it is": plain, "the root first": root.text() + below.text(), "with a mark": "\ufeff" + plain,
 		"from Windows": strings.ReplaceAll(plain, "\n", "\r\n"), "with words": "Dear colleague,\n" + below.text() + "and\n" + root.text() + "Regards",
-		"indented": "  " + strings.ReplaceAll(plain, "\n", "\n  "), "in DER": string(below.X509.Raw) + string(root.X509.Raw),
+		"in UTF-16": testkit.SavedForms(t, plain)["UTF-16LE"],
+		"indented":  "  " + strings.ReplaceAll(plain, "\n", "\n  "), "in DER": string(below.X509.Raw) + string(root.X509.Raw),
 	} {
-		for _, key := range []string{below.keyText(t), string(pkcs8)} {
+		for _, key := range []string{below.keyText(t), string(pkcs8), testkit.SavedForms(t, below.keyText(t))["UTF-16BE"]} {
 			if a, err := Read(file(t, certs), file(t, key), time.Now()); err != nil || a.Name() != "Root" {
 				t.Errorf("%s: %v", what, err)
 			}
@@ -73,10 +73,6 @@ func TestReadRejectsCAThatCannotSign(t *testing.T) {
 	narrow := issue(t, "Narrow", root, func(f *x509.Certificate) { f.MaxPathLenZero = true })
 	old := issue(t, "Old", root, func(f *x509.Certificate) { f.NotAfter = time.Now().Add(-time.Minute) })
 	host := issue(t, "host", root, func(f *x509.Certificate) { f.IsCA, f.KeyUsage = false, x509.KeyUsageDigitalSignature })
-	wide := []byte{0xff, 0xfe}
-	for _, u := range utf16.Encode([]rune(root.text())) {
-		wide = append(wide, byte(u), byte(u>>8))
-	}
 	const encrypted = "-----BEGIN ENCRYPTED PRIVATE KEY-----\naGVsbG8=\n-----END ENCRYPTED PRIVATE KEY-----\n"
 	const older = "-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES-128-CBC,00\n\naGVsbG8=\n-----END RSA PRIVATE KEY-----\n"
 	for _, c := range []struct {
@@ -89,7 +85,7 @@ func TestReadRejectsCAThatCannotSign(t *testing.T) {
 		{root.text(), old.keyText(t), []string{"matches no certificate in"}},
 		{root.text(), encrypted, []string{"is encrypted; decrypt it"}},
 		{"hello", older, []string{"contains no PEM or DER certificate", "is encrypted"}},
-		{string(wide), "hello", []string{"is encoded in UTF-16", "contains no readable PEM or DER private key"}},
+		{root.text(), "hello", []string{"contains no readable PEM or DER private key"}},
 	} {
 		_, err := Read(file(t, c.cert), file(t, c.key), time.Now())
 		for _, want := range c.want {

@@ -6,10 +6,10 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
-	"io"
-	"os"
 	"sync"
 	"time"
+
+	"kvd/internal/base/pemfile"
 )
 
 // statusInterval is the interval between status reports.
@@ -143,18 +143,9 @@ func (p *Proxy) roots() (*x509.CertPool, error) {
 	if p.o.TrustedCAFile == "" {
 		return nil, nil
 	}
-	f, err := os.Open(p.o.TrustedCAFile)
+	pool, err := pemfile.ReadRoots(p.o.TrustedCAFile)
 	if err != nil {
 		return nil, fmt.Errorf("read --trusted-ca-file: %w", err)
-	}
-	defer f.Close()
-	text, err := io.ReadAll(io.LimitReader(f, maxCAFileBytes))
-	if err != nil {
-		return nil, fmt.Errorf("read --trusted-ca-file: %w", err)
-	}
-	pool := x509.NewCertPool()
-	if !pool.AppendCertsFromPEM(text) {
-		return nil, fmt.Errorf("read --trusted-ca-file: %s contains no PEM certificate", p.o.TrustedCAFile)
 	}
 	return pool, nil
 }

@@ -137,6 +137,7 @@ func TestAdvisoryEndpointsOfTheCommandLineAreAuthenticatedToo(t *testing.T) {
 	for _, l := range []net.Listener{bad, misnamed, plain.Listener, good} {
 		all = append(all, l.Addr().String())
 	}
+	testkit.SaveAsUTF16(t, ours.CertFile)
 	r, out, status, _ := run(t, Options{Endpoints: all, TrustedCAFile: ours.CertFile, RetryDelay: time.Hour}, nil)
 	for range 12 {
 		if got, err := exchangeTLS(r.listener.Addr(), ours, "127.0.0.1"); err != nil || got != "good:hello" {

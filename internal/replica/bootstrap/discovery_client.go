@@ -3,7 +3,6 @@ package bootstrap
 import (
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"strings"
@@ -13,7 +12,7 @@ import (
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
 
-	"kvd/internal/base/bounded"
+	"kvd/internal/base/pemfile"
 	"kvd/internal/transport/httpproxy"
 )
 
@@ -63,21 +62,18 @@ func (d Discovery) secure() (*tls.Config, error) {
 	}
 	c := &tls.Config{MinVersion: tls.VersionTLS12, InsecureSkipVerify: d.InsecureSkipVerify} // the operator asked for it
 	if d.CertFile != "" || d.KeyFile != "" {
-		pair, err := bounded.LoadKeyPair(d.CertFile, d.KeyFile)
+		pair, err := pemfile.ReadKeyPair(d.CertFile, d.KeyFile)
 		if err != nil {
 			return nil, fmt.Errorf("discovery-cert: %w", err)
 		}
 		c.Certificates = []tls.Certificate{pair}
 	}
 	if d.CAFile != "" {
-		text, err := bounded.ReadFile(d.CAFile)
+		roots, err := pemfile.ReadRoots(d.CAFile)
 		if err != nil {
 			return nil, fmt.Errorf("discovery-cacert: %w", err)
 		}
-		c.RootCAs = x509.NewCertPool()
-		if !c.RootCAs.AppendCertsFromPEM(text) {
-			return nil, fmt.Errorf("discovery-cacert: no certificate in %s", d.CAFile)
-		}
+		c.RootCAs = roots
 	}
 	return c, nil
 }

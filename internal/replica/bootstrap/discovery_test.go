@@ -448,6 +448,16 @@ func TestFailingWatchCausesNoBusyLoop(t *testing.T) {
 	}
 }
 
+func TestDiscoveryReadsTLSFilesInUTF16(t *testing.T) {
+	ca := testkit.NewCA(t)
+	own := ca.Issue("own")
+	testkit.SaveAsUTF16(t, ca.CertFile, own.CertFile, own.KeyFile)
+	c := testkit.Value(Discovery{CAFile: ca.CertFile, CertFile: own.CertFile, KeyFile: own.KeyFile}.secure())(t)
+	if !c.RootCAs.Equal(ca.Pool()) || !c.Certificates[0].Leaf.Equal(own.X509) {
+		t.Error("the configuration has other certificates")
+	}
+}
+
 func TestDiscoveryThatCannotStartWritesNothing(t *testing.T) {
 	for _, d := range []Discovery{
 		{Endpoints: []string{"127.0.0.1:1"}, Token: "T", CAFile: "/absent/ca.crt"},

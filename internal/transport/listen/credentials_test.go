@@ -383,6 +383,19 @@ func echoes(t *testing.T, port *Port, config *tls.Config) bool {
 	return err == nil
 }
 
+func TestCredentialsLoadFromFilesInUTF16(t *testing.T) {
+	ca := testkit.NewCA(t)
+	own, bob := ca.Issue("own"), ca.Issue("bob")
+	revoke(t, ca, true, bob)
+	files := Files{Cert: own.CertFile, Key: own.KeyFile, TrustedCA: ca.CertFile, CRL: ca.File("revoked.crl")}
+	testkit.SaveAsUTF16(t, files.Cert, files.Key, files.TrustedCA, files.CRL)
+	port := openRole(t, secureRole(t, ca, Options{Credentials: testkit.Value(NewCredentials(files, Policy{}))(t)}))[0]
+	serveEcho(t, port)
+	if !echoes(t, port, ca.ClientConfig(own)) || echoes(t, port, ca.ClientConfig(bob)) {
+		t.Error("the port must accept exactly the certificate that is not revoked")
+	}
+}
+
 func TestRevokedCertificatesAreRejected(t *testing.T) {
 	for _, armored := range []bool{false, true} {
 		ca := testkit.NewCA(t)

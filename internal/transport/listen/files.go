@@ -1,16 +1,13 @@
 package listen
 
 import (
-	"bytes"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
-	"encoding/pem"
 	"errors"
 	"fmt"
 	"io/fs"
 	"os"
-	"regexp"
 	"slices"
 	"strings"
 	"syscall"
@@ -18,6 +15,7 @@ import (
 
 	"kvd/internal/base/bounded"
 	"kvd/internal/base/clock"
+	"kvd/internal/base/pemfile"
 )
 
 // readPair loads a certificate and its key. It returns nil if both file names are empty.
@@ -25,55 +23,22 @@ func readPair(certFile, keyFile string) (*tls.Certificate, error) {
 	if certFile == "" && keyFile == "" {
 		return nil, nil
 	}
-	certText, err := readPEM(certFile)
+	cert, err := pemfile.ReadKeyPair(certFile, keyFile)
 	if err != nil {
-		return nil, fmt.Errorf("certificate %s, key %s: %w", certFile, keyFile, err)
-	}
-	keyText, err := readPEM(keyFile)
-	if err != nil {
-		return nil, fmt.Errorf("certificate %s, key %s: %w", certFile, keyFile, err)
-	}
-	if encryptedKey.Match(keyText) {
-		return nil, fmt.Errorf("key %s is encrypted with a password, which is not supported; "+
-			"decrypt it with: openssl pkey -in %[1]s -out FILE", keyFile)
-	}
-	cert, err := tls.X509KeyPair(certText, keyText)
-	if err != nil {
-		return nil, fmt.Errorf("certificate %s, key %s: %w", certFile, keyFile, err)
+		return nil, err
 	}
 	return &cert, nil
 }
 
-// encryptedKey matches both PEM formats of a password-protected key.
-var encryptedKey = regexp.MustCompile(`-----BEGIN ENCRYPTED PRIVATE KEY-----|Proc-Type: 4,ENCRYPTED`)
-
-// readPEM reads a file and removes the byte order mark that some editors add.
-func readPEM(file string) ([]byte, error) {
-	text, err := bounded.ReadFile(file)
-	return bytes.TrimPrefix(text, []byte("\ufeff")), err
-}
-
 // readPool loads the trusted CA certificates.
 func (s *credentialSet) readPool(file string) (*x509.CertPool, error) {
-	text, err := readPEM(file)
+	certs, err := pemfile.ReadCertificates(file)
 	if err != nil {
 		return nil, fmt.Errorf("trusted CA: %w", err)
 	}
-	certs, err := parseCertificates(text)
-	if err != nil {
-		return nil, fmt.Errorf("trusted CA %s: %w", file, err)
-	}
 	s.trustedCAs = certs
 	s.addExpiry("trusted CA", file, slices.MaxFunc(certs, byExpiry))
-	return poolOf(certs), nil
-}
-
-func poolOf(certs []*x509.Certificate) *x509.CertPool {
-	pool := x509.NewCertPool()
-	for _, cert := range certs {
-		pool.AddCert(cert)
-	}
-	return pool
+	return pemfile.Pool(certs), nil
 }
 
 // Follow reloads the credentials when their files change, until ctx is done. It polls the files at
@@ -179,27 +144,6 @@ func (s *credentialSet) addExpiry(what, file string, cert *x509.Certificate) {
 	s.expiries = append(s.expiries, Expiry{what, file, cert.NotAfter, cert.NotAfter.Sub(cert.NotBefore)})
 }
 
-// parseCertificates parses every block of a PEM text as a certificate. As in etcd, any other kind
-// of block is an error.
-func parseCertificates(text []byte) ([]*x509.Certificate, error) {
-	var certs []*x509.Certificate
-	for {
-		var block *pem.Block
-		if block, text = pem.Decode(text); block == nil {
-			break
-		}
-		cert, err := x509.ParseCertificate(block.Bytes)
-		if err != nil {
-			return nil, fmt.Errorf("block %d: %w", len(certs)+1, err)
-		}
-		certs = append(certs, cert)
-	}
-	if len(certs) == 0 {
-		return nil, errors.New("no certificate found")
-	}
-	return certs, nil
-}
-
 // revocations is the set of revoked certificates. As in etcd, the issuer and signature of the CRL
 // are not checked: the file itself is trusted.
 type revocations struct {
@@ -237,13 +181,13 @@ func (s *credentialSet) readRevocations(file string) (revocations, error) {
 }
 
 func parseRevocations(text []byte) ([]*x509.RevocationList, error) {
-	block, rest := pem.Decode(text)
-	if block == nil {
+	blocks := pemfile.Blocks(text)
+	if len(blocks) == 0 {
 		list, err := x509.ParseRevocationList(text)
 		return []*x509.RevocationList{list}, err
 	}
 	var lists []*x509.RevocationList
-	for ; block != nil; block, rest = pem.Decode(rest) {
+	for _, block := range blocks {
 		list, err := x509.ParseRevocationList(block.Bytes)
 		if err != nil {
 			return nil, fmt.Errorf("block %d: %w", len(lists)+1, err)

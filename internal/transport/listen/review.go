@@ -11,6 +11,8 @@ import (
 	"net"
 	"slices"
 	"time"
+
+	"kvd/internal/base/pemfile"
 )
 
 // ErrRevoked means that a certificate was revoked. Its connections are closed without a grace
@@ -131,8 +133,8 @@ func (s *credentialSet) reverify(v verified, usage x509.ExtKeyUsage) error {
 
 func (s *credentialSet) verify(certs []*x509.Certificate, usage x509.ExtKeyUsage) ([][]*x509.Certificate, error) {
 	return certs[0].Verify(x509.VerifyOptions{
-		Roots:         poolOf(s.trustedCAs),
-		Intermediates: poolOf(certs[1:]),
+		Roots:         pemfile.Pool(s.trustedCAs),
+		Intermediates: pemfile.Pool(certs[1:]),
 		KeyUsages:     []x509.ExtKeyUsage{usage},
 	})
 }
@@ -237,7 +239,7 @@ func (c *Credentials) checkSharedCAs(previous, fresh *credentialSet, files Files
 
 func checkChain(name string, usage x509.ExtKeyUsage) certCheck {
 	return func(s *credentialSet, chain []*x509.Certificate) error {
-		o := x509.VerifyOptions{Roots: s.client.RootCAs, Intermediates: poolOf(chain[1:]), KeyUsages: []x509.ExtKeyUsage{usage}}
+		o := x509.VerifyOptions{Roots: s.client.RootCAs, Intermediates: pemfile.Pool(chain[1:]), KeyUsages: []x509.ExtKeyUsage{usage}}
 		if early := time.Until(chain[0].NotBefore); early > 0 && early < issuerSkew {
 			o.CurrentTime = chain[0].NotBefore
 		}

@@ -19,7 +19,7 @@ import (
 	"time"
 
 	"kvd/internal/base/atomicfile"
-	"kvd/internal/base/bounded"
+	"kvd/internal/base/pemfile"
 )
 
 // SelfSigned describes a self-signed certificate. It enables encryption, but it authenticates the
@@ -36,11 +36,11 @@ type SelfSigned struct {
 // names other hosts or has expired, because clients may have a copy of it.
 func SelfSign(dir string, urls []url.URL, years uint) (SelfSigned, error) {
 	s := SelfSigned{CertFile: filepath.Join(dir, "cert.pem"), KeyFile: filepath.Join(dir, "key.pem")}
-	pair, err := bounded.LoadKeyPair(s.CertFile, s.KeyFile)
+	pair, err := pemfile.ReadKeyPair(s.CertFile, s.KeyFile)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 	case err != nil:
-		return s, fmt.Errorf("certificate %s, key %s: %w; remove both files to generate new ones", s.CertFile, s.KeyFile, err)
+		return s, fmt.Errorf("%w; remove both files in %s to generate new ones", err, dir)
 	default:
 		s.NotAfter = pair.Leaf.NotAfter
 		return s, nil

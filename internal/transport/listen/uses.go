@@ -10,6 +10,8 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"kvd/internal/base/pemfile"
 )
 
 // maxPastUses limits how many uses are remembered after their connections have closed.
@@ -94,7 +96,7 @@ func (c *Credentials) noteExpired(conn *conn, err error) {
 		return
 	}
 	atExpiry := x509.VerifyOptions{
-		Roots:       poolOf(c.current.Load().trustedCAs),
+		Roots:       pemfile.Pool(c.current.Load().trustedCAs),
 		CurrentTime: cert.NotAfter,
 		KeyUsages:   []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
 	}

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"strings"
 
-	"kvd/internal/base/bounded"
+	"kvd/internal/base/pemfile"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/config"
 )
@@ -64,7 +64,7 @@ func clientCertificate(c *config.Config, target Target) keyPair {
 	}
 	var unreadable keyPair
 	for _, pair := range candidates {
-		loaded, err := bounded.LoadKeyPair(pair.cert, pair.key)
+		loaded, err := pemfile.ReadKeyPair(pair.cert, pair.key)
 		if err == nil && allowsClientAuth(loaded.Leaf) {
 			return pair
 		}

@@ -134,6 +134,7 @@ func TestCredentialsDefaultToACertificateThatAClientCanPresent(t *testing.T) {
 	both := ca.Issue("both", testkit.Usage(x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth))
 	server := ca.Issue("server", testkit.Usage(x509.ExtKeyUsageServerAuth))
 	client := ca.Issue("client", testkit.Usage(x509.ExtKeyUsageClientAuth))
+	testkit.SaveAsUTF16(t, server.CertFile, server.KeyFile, client.CertFile, client.KeyFile)
 	sealed := testkit.Cert{CertFile: both.CertFile, KeyFile: apiclient.CredentialPrefix + "key"}
 	for name, c := range map[string]struct {
 		own, peer, want testkit.Cert
