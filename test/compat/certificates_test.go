@@ -3,6 +3,8 @@ package compat
 import (
 	"bytes"
 	"context"
+	"crypto/x509"
+	"encoding/pem"
 	"fmt"
 	"os"
 	"os/exec"
@@ -145,5 +147,63 @@ func TestAClientCertificateAuthenticatesItsUser(t *testing.T) {
 	}
 	if said, err := h.Kvctl("client-certificate", "a/b", "--ttl=-1s", "--for=x"); err == nil || strings.Count(said, "\n") < 3 {
 		t.Errorf("bad input: %v\n%s", err, said)
+	}
+}
+
+// The certificates are issued in an order that differs from the documented one.
+func TestCertificatesAreListedAndSelectedByStateAsDocumented(t *testing.T) {
+	t.Parallel()
+	testkit.Need(t, "jq", "jq")
+	h := oracle.NewHost(t, "one")
+	h.CreateCluster()
+	issue := func(user, dir, ttl string) (serial string) {
+		h.MustKvctl("client-certificate", user, "--dir="+dir, "--ttl="+ttl)
+		block, _ := pem.Decode([]byte(testkit.Read(t, filepath.Join(dir, user+".crt"))))
+		return testkit.Value(x509.ParseCertificate(block.Bytes))(t).SerialNumber.Text(16)
+	}
+	revoked := issue("alice", t.TempDir(), "100h")
+	h.MustKvctl("cluster", "revoke", revoked)
+	dir := t.TempDir()
+	replaced, late, early := issue("app", dir, "200h"), issue("app", dir, "400h"), issue("app", t.TempDir(), "300h")
+	want := []string{issue("alice", t.TempDir(), "500h"), early, late, replaced, revoked}
+	serials := regexp.MustCompile(strings.Join(want, "|"))
+	for _, format := range []string{"simple", "json"} {
+		if list := h.MustKvctl("cluster", "certificates", "-w", format); !slices.Equal(serials.FindAllString(list, -1), want) {
+			t.Errorf("want the order %q:\n%s", want, list)
+		}
+	}
+
+	_, recipe, _ := strings.Cut(testkit.Read(t, "../../docs/reference/certificates.md"), "```sh\nkvctl cluster certificates")
+	recipe, _, _ = strings.Cut(recipe, "```")
+	got := testkit.Output(t, "sh", "-c", `"$0" "$1" cluster certificates`+recipe, oracle.Kvctl(t).Path, "--endpoints=unix://"+h.Socket())
+	if strings.TrimSpace(got) != replaced {
+		t.Errorf("the manual's command selects %q, want %s", got, replaced)
+	}
+}
+
+// kvctl runs on a host of production, whose local socket is at the default path in a private mount namespace.
+func TestLocalCommandsRejectTheEndpointsOfAnotherCluster(t *testing.T) {
+	t.Parallel()
+	testkit.RequireRoot(t)
+	production, staging := oracle.NewHost(t, "production"), oracle.NewHost(t, "staging")
+	dir := t.TempDir()
+	for _, h := range []*oracle.Host{production, staging} {
+		h.CreateCluster()
+		h.MustKvctl("client-certificate", "app", "--dir="+dir) // Only staging's files remain.
+	}
+	run := func(endpoint string, args ...string) (string, error) {
+		const onHost = `mount -t tmpfs tmpfs /run && mkdir /run/kvd && ln -s "$0" /run/kvd/kvd.sock && exec "$@"`
+		return oracle.Binary{Name: "kvctl", Path: "unshare"}.Run(t, append([]string{
+			"--mount", "sh", "-c", onHost, production.Socket(), oracle.Kvctl(t).Path, "--endpoints=https://" + endpoint,
+			"--cacert=" + dir + "/ca.crt", "--cert=" + dir + "/app.crt", "--key=" + dir + "/app.key", "cluster",
+		}, args...)...)
+	}
+	for _, host := range []string{"127.0.0.1:", "localhost:", "0.0.0.0:"} {
+		if output, err := run(host+production.ClientPort, "certificates"); err != nil {
+			t.Errorf("production's own endpoint is rejected: %s", output)
+		}
+	}
+	if output, err := run("127.0.0.1:"+staging.ClientPort, "revoke", "app"); err == nil || !strings.Contains(output, "belongs to cluster") {
+		t.Errorf("a revocation with staging's endpoint: %v: %s", err, output)
 	}
 }

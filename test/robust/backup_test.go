@@ -264,3 +264,26 @@ func waitBackup(t *testing.T, variables []string, target string, revision int64,
 		return err
 	})
 }
+
+func TestBackupListShowsTheOldestGenerationFirst(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{Args: []string{"--backup=file://" + dir}})
+	awaitSnapshot := func(generation string) {
+		testkit.Eventually(t, "a snapshot of generation "+generation, func() bool {
+			return len(testkit.Value(filepath.Glob(filepath.Join(dir, generation+"*", "snapshot-*")))(t)) > 0
+		})
+	}
+	awaitSnapshot("000001-")
+	testkit.Value(m.Client().Put(t.Context(), "key", "value"))(t)
+	m.Stop()
+	testkit.Must(t, os.RemoveAll(m.DataDir)) // A new log starts a new generation.
+	m.Restart()
+	awaitSnapshot("000002-")
+	for _, format := range []string{"simple", "json"} {
+		list := oracle.Kvd(t).MustRun(t, "backup", "list", "file://"+dir, "-w", format)
+		if first := strings.Index(list, "000001-"); first < 0 || strings.Index(list, "000002-") < first {
+			t.Errorf("want generation 1, and then generation 2:\n%s", list)
+		}
+	}
+}

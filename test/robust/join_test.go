@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -66,4 +67,16 @@ func TestAHostThatMissedARotationJoinsAgain(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestTheCAKeysMoveWithASingleMember(t *testing.T) {
+	t.Parallel()
+	from, to := oracle.NewHost(t, "from"), oracle.NewHost(t, "to")
+	to.JoinCluster(token.FindString(from.CreateCluster()))
+	testkit.Eventually(t, "the old member is removed", func() bool {
+		_, _ = to.Kvctl("member", "remove", "from") // The response may be lost with the leader.
+		list, err := to.Kvctl("member", "list")
+		return err == nil && !strings.Contains(list, "from")
+	})
+	to.MustKvctl("client-certificate", "app", "--dir="+t.TempDir())
 }

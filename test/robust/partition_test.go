@@ -2,6 +2,8 @@ package robust
 
 import (
 	"context"
+	"path/filepath"
+	"strings"
 	"sync"
 	"testing"
 
@@ -123,4 +125,27 @@ func TestPartitionBetweenFollowersHasLittleEffect(t *testing.T) {
 	}
 	c.Net.Heal()
 	l.finish()
+}
+
+// The existing connections work, but the member could not rejoin after a restart.
+func TestAMemberMayNotStopWhileItsNewPeerConnectionsFail(t *testing.T) {
+	t.Parallel()
+	socket := filepath.Join(shortTempDir(t), "kvd.sock")
+	c := oracle.StartCluster(t, []oracle.Binary{oracle.Kvd(t)}, oracle.ClusterOptions{
+		Size: 2, Net: oracle.NewNetworkOf(t, 2),
+		Member: func(i int, o *oracle.Options) {
+			if i == 0 {
+				o.Args = append(o.Args, "--local-socket="+socket)
+			}
+		},
+	})
+	c.WaitStreams()
+	c.Net.Nft(1, oracle.InputChain("dials")+"add rule inet dials in tcp flags == syn drop\n")
+	testkit.Eventually(t, "the member notices that its dials fail", func() bool {
+		return c.Members[0].Metric(t, `kvd_symptom{kind="peer-dials-fail"}`) == 1
+	})
+	output, err := oracle.Kvctl(t).Run(t, "--endpoints=unix://"+socket, "member", "may-stop")
+	if err == nil || !strings.Contains(output, "new peer connections") {
+		t.Errorf("the stop must be denied: %v: %s", err, output)
+	}
 }

@@ -194,3 +194,24 @@ func TestLeaderThatStopsWithItsFollowersCancelsNoWatch(t *testing.T) {
 		t.Errorf("the watch ended with %v, from which clients do not resume", err)
 	}
 }
+
+// In its own cgroup namespace, kvd cannot identify its unit, which may have set a timeout.
+func TestStartTimeoutIsNotExtendedInAContainer(t *testing.T) {
+	t.Parallel()
+	testkit.RequireRoot(t)
+	manager := testkit.Value(net.ListenPacket("unixgram", filepath.Join(shortTempDir(t), "notify")))(t)
+	defer manager.Close()
+	testkit.Must(t, manager.SetReadDeadline(time.Now().Add(testkit.Timeout)))
+	oracle.Launch(t, oracle.Kvd(t), oracle.Options{
+		Wrapper: []string{"unshare", "--cgroup"}, Env: []string{"NOTIFY_SOCKET=" + manager.LocalAddr().String(), "INVOCATION_ID="},
+	})
+	buffer := make([]byte, 4096)
+	for message := ""; !strings.Contains(message, "READY=1"); {
+		n, _, err := manager.ReadFrom(buffer)
+		testkit.Must(t, err)
+		message = string(buffer[:n])
+		if strings.Contains(message, "EXTEND_TIMEOUT_USEC=") {
+			t.Fatalf("kvd has sent %q", message)
+		}
+	}
+}
