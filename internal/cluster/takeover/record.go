@@ -80,8 +80,8 @@ type record struct {
 }
 
 // readRecord returns the host's record, or nil if there is none.
-func readRecord() (*record, error) {
-	content, err := bounded.ReadFile(recordPath)
+func readRecord(path string) (*record, error) {
+	content, err := bounded.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil // there is no record
 	} else if err != nil {
@@ -89,10 +89,10 @@ func readRecord() (*record, error) {
 	}
 	r := &record{}
 	if err := json.Unmarshal(content, r); err != nil {
-		return nil, fmt.Errorf("%s is damaged: %w", recordPath, err)
+		return nil, fmt.Errorf("%s is damaged: %w", path, err)
 	}
 	if r.Format != recordFormat {
-		return nil, fmt.Errorf("%s has format %d, but this kvd reads format %d; upgrade kvd", recordPath, r.Format, recordFormat)
+		return nil, fmt.Errorf("%s has format %d, but this kvd reads format %d; upgrade kvd", path, r.Format, recordFormat)
 	}
 	// A record from kvd 1.12.1 or earlier lacks these fields.
 	r.Installed = r.Installed || r.Complete
@@ -102,7 +102,7 @@ func readRecord() (*record, error) {
 
 // readEditedRecord returns the host's record, which must exist, with the current kvd.toml.
 func readEditedRecord() (*record, error) {
-	r, err := readRecord()
+	r, err := readRecord(recordPath)
 	if err != nil {
 		return nil, err
 	}

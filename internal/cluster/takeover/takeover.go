@@ -89,7 +89,7 @@ func (c command) exclusively(f func(*record) error) error {
 	if err := os.RemoveAll(trialDir); err != nil { // A command that was killed may have left it.
 		return err
 	}
-	r, err := readRecord()
+	r, err := readRecord(recordPath)
 	if err != nil {
 		return err
 	}
