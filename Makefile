@@ -169,23 +169,13 @@ previous-release: $(PREVIOUS_KVD)
 	ln -sf bin/$(<F) test/.cache/kvd-previous
 	ln -sf bin/$(<F:kvd-%=kvctl-%) test/.cache/kvctl-previous
 
-# The releases from which the tests upgrade, and whose wrong results the tests of upgrade notes show.
-RELEASES := test/.cache/bin/kvd-1.7.2 test/.cache/bin/kvd-1.11.3 test/.cache/bin/kvd-1.12.0
-
-.PHONY: releases
-releases: $(RELEASES) previous-release
-
-# They are built like the current binaries, so that they compare fairly and share the compiled dependencies.
-test/.cache/bin/kvd-1.7.2:  RELEASE_COMMIT := 72778b0a
-test/.cache/bin/kvd-1.11.3: RELEASE_COMMIT := 0b539a3d
-test/.cache/bin/kvd-1.12.0: RELEASE_COMMIT := 46c3101f
-$(PREVIOUS_KVD):            RELEASE_COMMIT := $(PREVIOUS)
-$(RELEASES) $(PREVIOUS_KVD): test/.cache/bin/kvd-%:
-	@$(call require_commit,$(RELEASE_COMMIT))
+# The binaries are built like the current ones, so that they compare fairly and share the compiled dependencies.
+$(PREVIOUS_KVD): test/.cache/bin/kvd-%:
+	@$(call require_commit,$(PREVIOUS))
 	rm -rf $@.make && mkdir -p $@.make
-	$(GIT) archive $(RELEASE_COMMIT) | tar -x -C $@.make
+	$(GIT) archive $(PREVIOUS) | tar -x -C $@.make
 	CGO_ENABLED=0 GOTOOLCHAIN=$$($(GO) env GOVERSION) $(GO) build -C $@.make -buildvcs=false -tags grpcnotrace -pgo=$(abspath $(PGO)) $(BUILDFLAGS) \
-		-ldflags "-s -w -X main.version=$$(cat $@.make/VERSION) -X main.commit=$(RELEASE_COMMIT)" -o bin/ ./cmd/kvd ./cmd/kvctl
+		-ldflags "-s -w -X main.version=$$(cat $@.make/VERSION) -X main.commit=$(PREVIOUS)" -o bin/ ./cmd/kvd ./cmd/kvctl
 	mv $@.make/bin/kvctl $(@D)/kvctl-$* && mv $@.make/bin/kvd $@ && rm -rf $@.make
 
 # A kvd with low thresholds, which takes the code paths for large data even on a small
@@ -197,13 +187,13 @@ kvd-low:
 	$(GO) build -buildvcs=false -tags lowthresholds -ldflags '-s -w' -o $(LOW) ./cmd/kvd
 
 .PHONY: compat
-compat: build kvd-low oracle etcdctl34 etcd34 etcd35 promtool $(if $(NIGHTLY),releases) ## compare kvd with etcd, and exchange data files between them
+compat: build kvd-low oracle etcdctl34 etcd34 etcd35 promtool $(if $(NIGHTLY),previous-release) ## compare kvd with etcd, and exchange data files between them
 	cd test && $(BUILT) KVD_TEST_KVD_LOW=$(abspath $(LOW)) KVD_TEST_SKIP_DEBIAN=$$(test -x .cache/bin/etcdctl-3.4 || echo 1) \
 		$(TEST) -parallel 12 -count=1 -timeout 30m ./compat
 
 # ./robust takes the longest, so it starts first. The excluded packages have their own targets.
 .PHONY: test-e2e
-test-e2e: build oracle etcdctl34 etcd34 etcd35 releases ## run the tests of cmd/kvd, and the fault-injection, mixed-cluster, documentation and client tests; some need root
+test-e2e: build oracle etcdctl34 etcd34 etcd35 previous-release ## run the tests of cmd/kvd, and the fault-injection, mixed-cluster, documentation and client tests; some need root
 	status=0; $(TEST) -tags invariants -timeout 30m ./cmd/kvd || status=1; \
 	cd test && $(BUILT) $(TEST) -count=1 -timeout $(if $(NIGHTLY),1h,30m) ./robust \
 		$$($(GO) list ./... | grep -Ev '/(compat|system|neighbours|image)$$') && exit $$status
@@ -270,7 +260,7 @@ race: ## run the unit tests under the race detector, except those marked slow
 # The reports go to files, because many tests kill kvd or expect it to fail. The race detector needs cgo, with which
 # kvd does not set its timer slack.
 .PHONY: race-robust
-race-robust: build oracle etcdctl34 etcd34 etcd35 releases ## run the fault-injection tests against a kvd with the race detector and assertions; needs root
+race-robust: build oracle etcdctl34 etcd34 etcd35 previous-release ## run the fault-injection tests against a kvd with the race detector and assertions; needs root
 	$(GO) build -buildvcs=false -race -tags invariants -gcflags=kvd/...=-dwarf=false -o test/.cache/race/kvd ./cmd/kvd
 	reports=$$(mktemp -d) && chmod 1777 $$reports && cd test || exit 1; status=0; \
 	GORACE="log_path=$$reports/race atexit_sleep_ms=0" $(BUILT) KVD_TEST_KVD=$(abspath test/.cache/race/kvd) KVD_MATRIX_PARALLEL=1 \
@@ -336,12 +326,12 @@ fuzz: ## run each fuzz target on FUZZTIME (5000x) inputs, or FUZZFILES (300x) if
 	@COUNT=$(or $(FUZZTIME),5000x) COUNT_FILES=$(or $(FUZZFILES),300x) tools/fuzz
 
 .PHONY: explore
-explore: build oracle etcdctl34 etcd34 etcd35 releases ## run the randomized tests with new seeds for FOR (10m, or "once" for one round), or until one fails
+explore: build oracle etcdctl34 etcd34 etcd35 previous-release ## run the randomized tests with new seeds for FOR (10m, or "once" for one round), or until one fails
 	@$(BUILT) $(ORACLE_ENV) tools/explore $(or $(FOR),10m)
 
 .PHONY: churn
-churn: build ## run EVENTS (200) random failures against a self-healing cluster; OLD_KVD names an older kvd to upgrade from; needs root
-	cd test && $(BUILT) KVD_CHURN_EVENTS=$(or $(EVENTS),200) $(if $(OLD_KVD),KVD_TEST_OLD_KVD=$(abspath $(OLD_KVD))) \
+churn: build $(if $(UPGRADE),previous-release) ## run EVENTS (200) random failures against a self-healing cluster; UPGRADE=1 begins with the PREVIOUS kvd; needs root
+	cd test && $(BUILT) KVD_CHURN_EVENTS=$(or $(EVENTS),200) KVD_CHURN_UPGRADE=$(UPGRADE) \
 		$(GOTEST) -vet=off -count=1 -timeout 24h -v -run '^TestChurn' ./robust
 
 .PHONY: soak

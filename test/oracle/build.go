@@ -70,21 +70,6 @@ func Etcdutl(t testing.TB) Binary { return etcdCommand(t, "etcdutl", "go.etcd.io
 // Kvd returns the server under test, built from the parent module.
 func Kvd(t testing.TB) Binary { return kvdCommand(t, "kvd") }
 
-// KvdRelease returns an earlier release of kvd, which the Makefile builds from its commit.
-func KvdRelease(t testing.TB, version string) Binary { return released(t, "kvd-"+version) }
-
-// KvctlRelease is like KvdRelease for kvctl.
-func KvctlRelease(t testing.TB, version string) Binary { return released(t, "kvctl-"+version) }
-
-func released(t testing.TB, name string) Binary {
-	t.Helper()
-	path := filepath.Join(testkit.Value(root())(t), ".cache", "bin", name)
-	if _, err := os.Stat(path); err != nil {
-		t.Fatalf(`%v; "make -B releases" builds it`, err)
-	}
-	return Binary{Name: name, Path: path}
-}
-
 // Previous returns the kvd of the previous release, which the Makefile builds from its commit.
 func Previous(t testing.TB) Binary { return previousCommand(t, "kvd") }
 
