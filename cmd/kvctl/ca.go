@@ -315,11 +315,8 @@ func describeState(r adminclient.Rotation) string {
 	return "No CA rotation is in progress." + describeKeyAge(r)
 }
 
-// describeKeyAge returns a sentence to append, or "" if the member does not report the time.
+// describeKeyAge returns a sentence to append.
 func describeKeyAge(r adminclient.Rotation) string {
-	if r.Created.IsZero() {
-		return ""
-	}
 	return " The newest CA keys date from " + r.Created.Local().Format(time.DateTime) + "."
 }
 

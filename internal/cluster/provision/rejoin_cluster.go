@@ -137,7 +137,7 @@ func (cc *clusterClient) past(ctx context.Context, members []member.Member) (pas
 	if cc.peers != nil {
 		all = survey.Probe(ctx, cc.peers, members)
 	}
-	reporting := all.Where(func(m survey.Member) bool { return m.PeerStatus != nil && m.PeerStatus.Member != 0 })
+	reporting := all.Where(func(m survey.Member) bool { return m.PeerStatus != nil })
 	hasRemoved := func(m survey.Member) bool { return len(m.PeerStatus.Removed) > 0 }
 	past.hasRemovedNone = len(reporting) > 0 && !reporting.Any(hasRemoved)
 	for _, m := range all {

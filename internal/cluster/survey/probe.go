@@ -139,13 +139,11 @@ func (m *Member) probe(ctx context.Context, client Prober) {
 
 // describe completes m, which has responded at url.
 func (m *Member) describe(ctx context.Context, client Prober, url string) {
-	// A member that does not tell its ID is the one that its own list has at this URL.
+	// etcd does not tell its ID, so the responder is the one that its own list has at this URL.
 	responder, found := m.Report.At([]string{url})
 	if status, err := client.MemberStatus(ctx, url); err == nil {
 		m.PeerStatus = &status
-		if status.Member != 0 {
-			responder, found = m.Report.Member(status.Member)
-		}
+		responder, found = m.Report.Member(status.Member)
 	}
 	if found {
 		responder.PeerURLs = m.PeerURLs
