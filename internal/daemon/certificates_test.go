@@ -31,6 +31,7 @@ import (
 
 	"kvd/internal/config"
 	"kvd/internal/pki"
+	"kvd/internal/pki/adminclient"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/datadir"
 	"kvd/internal/testkit"
@@ -259,7 +260,7 @@ func TestNoCallFailsDuringRenewalsAndACARotation(t *testing.T) {
 	}
 	l.expectProgress()
 	before := presented(t, c[2].client)
-	post := func(question string) (r pki.Rotation) {
+	post := func(question string) (r adminclient.Rotation) {
 		status, body := c[0].administer(t, http.MethodPost, "/kvd/cluster/rotation", question)
 		if status != http.StatusOK {
 			t.Fatalf("%d %s", status, body)
@@ -271,11 +272,11 @@ func TestNoCallFailsDuringRenewalsAndACARotation(t *testing.T) {
 	post(`{"begin":true}`)
 	testkit.Within(t, firstValidity, "members trust only the new CA", func() bool {
 		r := post(`{}`)
-		return r.Step == pki.SignNew && !r.MembersTrustOld && slices.Equal(r.Users, []string{"app"})
+		return r.Step == string(pki.SignNew) && !r.MembersTrustOld && slices.Equal(r.Users, []string{"app"})
 	})
 	l.expectProgress() // with the certificate that the previous CA signed
 	l.end()
-	if r := post(`{"now":true}`); r.Step != pki.Idle {
+	if r := post(`{"now":true}`); r.Step != string(pki.Idle) {
 		t.Errorf("it is at %+v", r)
 	}
 	stolen.expectClosed(t)

@@ -11,32 +11,24 @@ import (
 	"strings"
 	"time"
 
+	"kvd/internal/pki/adminclient"
 	"kvd/internal/pki/clientcert"
 )
 
 // MaxClientValidity is the longest validity period of a client certificate.
 const MaxClientValidity = 5 * 365 * 24 * time.Hour
 
-// ClientCertificate holds what a client needs in addition to its private key, in PEM.
-type ClientCertificate struct {
-	Certificate []byte    `json:"certificate"`
-	Clients     []byte    `json:"authorities"` // the client's trust bundle
-	NotAfter    time.Time `json:"ends"`
-	// KeyWasRevoked means that another certificate for the same key is revoked.
-	KeyWasRevoked bool `json:"key-was-revoked,omitempty"`
-}
-
 // SignClient issues a client certificate for a user.
-func (a *CA) SignClient(key crypto.PublicKey, user string, validity time.Duration) (*ClientCertificate, error) {
+func (a *CA) SignClient(key crypto.PublicKey, user string, validity time.Duration) (*adminclient.ClientCertificate, error) {
 	return a.signClient(key, user, validity, false)
 }
 
 // SignRenewableClient is like SignClient, but the holder of the key can renew the certificate with RenewClient.
-func (a *CA) SignRenewableClient(key crypto.PublicKey, user string, validity time.Duration) (*ClientCertificate, error) {
+func (a *CA) SignRenewableClient(key crypto.PublicKey, user string, validity time.Duration) (*adminclient.ClientCertificate, error) {
 	return a.signClient(key, user, validity, true)
 }
 
-func (a *CA) signClient(key crypto.PublicKey, user string, validity time.Duration, renewable bool) (*ClientCertificate, error) {
+func (a *CA) signClient(key crypto.PublicKey, user string, validity time.Duration, renewable bool) (*adminclient.ClientCertificate, error) {
 	var errs []error
 	if user == "" || strings.ContainsAny(user, " \t\r\n") {
 		errs = append(errs, fmt.Errorf("invalid user name %q for a certificate: it must not be empty or "+
@@ -79,7 +71,7 @@ func (a *CA) signClient(key crypto.PublicKey, user string, validity time.Duratio
 }
 
 // issueClient signs and records a client certificate.
-func (a *CA) issueClient(k *keys, key crypto.PublicKey, c issuedCertificate) (*ClientCertificate, error) {
+func (a *CA) issueClient(k *keys, key crypto.PublicKey, c issuedCertificate) (*adminclient.ClientCertificate, error) {
 	template := &x509.Certificate{
 		SerialNumber: c.serial.Number(), Subject: pkix.Name{CommonName: c.User},
 		NotBefore: c.Issued.Add(-clientcert.Backdating), NotAfter: c.NotAfter,
@@ -93,7 +85,7 @@ func (a *CA) issueClient(k *keys, key crypto.PublicKey, c issuedCertificate) (*C
 	if err := a.mergeIssued(map[string]issuedRecord{string(c.serial): c.issuedRecord}); err != nil {
 		return nil, err
 	}
-	return &ClientCertificate{
+	return &adminclient.ClientCertificate{
 		Certificate: cert,
 		Clients:     append(k.clients.pem(), k.clients.parentRoots()...),
 		NotAfter:    template.NotAfter,

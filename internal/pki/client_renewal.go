@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"kvd/internal/pki/adminclient"
 	"kvd/internal/pki/clientcert"
 )
 
@@ -17,7 +18,7 @@ var ErrRenewalDenied = errors.New("the certificate cannot be renewed")
 //
 // Renewal is idempotent: all clients that share the key get the same serial number and validity period. No number
 // of requests can therefore grow the records or the revocation lists.
-func (a *CA) RenewClient(cert *x509.Certificate) (*ClientCertificate, error) {
+func (a *CA) RenewClient(cert *x509.Certificate) (*adminclient.ClientCertificate, error) {
 	// One snapshot of the keys both verifies and signs. Otherwise, a concurrent rotation step could carry the holder
 	// of a stolen CA key into the new CA.
 	k := a.current()

@@ -19,6 +19,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/internal/pki/adminclient"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/datadir"
 	"kvd/internal/testkit"
@@ -220,7 +221,7 @@ func (f *testFleet) passes(a *CA, n int) {
 }
 
 // signClient issues a certificate for a user.
-func (f *testFleet) signClient(a *CA, user string, validity time.Duration) *ClientCertificate {
+func (f *testFleet) signClient(a *CA, user string, validity time.Duration) *adminclient.ClientCertificate {
 	f.t.Helper()
 	return testkit.Value(a.SignClient(newKey(f.t).Public(), user, validity))(f.t)
 }

@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/internal/pki/adminclient"
 	"kvd/internal/pki/clientcert"
 	"kvd/internal/state/member"
 	"kvd/internal/testkit"
@@ -132,7 +133,7 @@ func TestFirstRenewableCertificatesAreRenewedOrStayRevoked(t *testing.T) {
 		"user gone 18907ff6b0f104690d1d0d0154834c331dcae7e8 revoked",
 	})
 
-	renewWhenDue := func(cert *x509.Certificate) (*ClientCertificate, error) {
+	renewWhenDue := func(cert *x509.Certificate) (*adminclient.ClientCertificate, error) {
 		a.now = func() time.Time { return clientcert.PeriodOf(cert).DueAt().Add(time.Second) }
 		return a.RenewClient(cert)
 	}

@@ -11,27 +11,18 @@ import (
 	"strings"
 	"time"
 
+	"kvd/internal/pki/adminclient"
 	"kvd/internal/pki/clientcert"
 )
 
-// Entry describes one certificate in a listing.
-type Entry struct {
-	Of       string    `json:"of"`             // the subject: a member, a user or a CA
-	For      string    `json:"for"`            // the certificate's purpose
-	NotAfter time.Time `json:"ends,omitzero"`  // zero if unknown; Note gives the reason
-	Note     string    `json:"note,omitempty"` // a remark or a recommended action
-	// Serial identifies a client certificate for revocation.
-	Serial string `json:"serial,omitempty"`
-}
-
 // List returns the certificates of all members and the CAs that this host trusts. If a is not nil,
 // the list also includes the client certificates and the signatures of parent CAs.
-func (f *Fleet) List(ctx context.Context, a *CA) ([]Entry, error) {
+func (f *Fleet) List(ctx context.Context, a *CA) ([]adminclient.Entry, error) {
 	all, err := f.Members(ctx)
 	if err != nil {
 		return nil, err
 	}
-	var list []Entry
+	var list []adminclient.Entry
 	for _, m := range all {
 		c, err := f.read(ctx, m)
 		if a != nil {
@@ -42,13 +33,13 @@ func (f *Fleet) List(ctx context.Context, a *CA) ([]Entry, error) {
 		}
 		switch {
 		case errors.Is(err, errors.ErrUnsupported):
-			list = append(list, Entry{
+			list = append(list, adminclient.Entry{
 				Of:   m.Name,
 				For:  members,
 				Note: "not reported by the member and not renewed automatically; export new files before it expires",
 			})
 		case err != nil:
-			list = append(list, Entry{Of: cmp.Or(m.Name, m.ID.String()), For: members, Note: err.Error()})
+			list = append(list, adminclient.Entry{Of: cmp.Or(m.Name, m.ID.String()), For: members, Note: err.Error()})
 		default:
 			list = append(list, entry(m.Name, members, c.Peer), entry(m.Name, clients, c.Client))
 		}
@@ -66,7 +57,7 @@ func (f *Fleet) List(ctx context.Context, a *CA) ([]Entry, error) {
 			return nil, err
 		}
 		for _, cert := range trusted {
-			e := Entry{Of: cert.Subject.CommonName, For: "signing for " + kind.name, NotAfter: cert.NotAfter}
+			e := adminclient.Entry{Of: cert.Subject.CommonName, For: "signing for " + kind.name, NotAfter: cert.NotAfter}
 			if a != nil && a.current().isOutgoing(cert) {
 				e.Note = "old CA; see kvctl cluster rotate --status"
 			}
@@ -90,26 +81,26 @@ func (k *keys) isOutgoing(cert *x509.Certificate) bool {
 const clientPurpose = "client authentication"
 
 // omission returns an entry that says why the list is incomplete.
-func omission(reason string) Entry {
-	return Entry{Of: "unknown users", For: clientPurpose, Note: reason}
+func omission(reason string) adminclient.Entry {
+	return adminclient.Entry{Of: "unknown users", For: clientPurpose, Note: reason}
 }
 
 // withUsage notes in each entry when and where the certificate was used. It adds the expired certificates
 // that clients still present, and says what the members have not reported.
-func withUsage(entries []Entry, all usage, now time.Time) []Entry {
+func withUsage(entries []adminclient.Entry, all usage, now time.Time) []adminclient.Entry {
 	current := map[string][]string{}
 	for _, u := range distinct(all.Uses) {
-		if !u.IsCurrent(now) {
+		if !IsCurrent(u, now) {
 			continue
 		}
 		if now.After(u.NotAfter) && current[u.Serial] == nil {
-			entries = append(entries, Entry{Of: "user " + u.User, For: clientPurpose, NotAfter: u.NotAfter, Serial: u.Serial})
+			entries = append(entries, adminclient.Entry{Of: "user " + u.User, For: clientPurpose, NotAfter: u.NotAfter, Serial: u.Serial})
 		}
 		current[u.Serial] = append(current[u.Serial], u.Address)
 	}
 	past := map[string][]string{}
 	uses := latest(all.Uses)
-	slices.SortStableFunc(uses, func(a, b Use) int { return cmp.Compare(a.Idle, b.Idle) })
+	slices.SortStableFunc(uses, func(a, b adminclient.Use) int { return cmp.Compare(a.Idle, b.Idle) })
 	for _, u := range uses {
 		if !slices.Contains(current[u.Serial], u.Address) {
 			past[u.Serial] = append(past[u.Serial], fmt.Sprintf("%v ago from %s", u.Idle.Round(time.Second), u.Address))
@@ -140,27 +131,27 @@ func firstFew(prefix string, items []string) string {
 	return prefix + strings.Join(items, ", ") + "; "
 }
 
-func entry(of, purpose string, text []byte) Entry {
+func entry(of, purpose string, text []byte) adminclient.Entry {
 	cert, err := parseCertificate(text)
 	if err != nil {
-		return Entry{Of: of, For: purpose, Note: err.Error()}
+		return adminclient.Entry{Of: of, For: purpose, Note: err.Error()}
 	}
-	return Entry{Of: of, For: purpose, NotAfter: cert.NotAfter}
+	return adminclient.Entry{Of: of, For: purpose, NotAfter: cert.NotAfter}
 }
 
 // clientEntries lists the client certificates that have not expired: first the current ones, then the replaced ones,
 // and last those that members reject.
-func (a *CA) clientEntries() ([]Entry, error) {
+func (a *CA) clientEntries() ([]adminclient.Entry, error) {
 	records, err := a.issuedRecords()
 	records = maps.Clone(records)
 	maps.DeleteFunc(records, func(_ string, record issuedRecord) bool { return a.now().After(record.NotAfter) })
 	cas := a.current().clients
 	active := cas.active().id()
 	newest := findNewest(records, active)
-	var current, replaced, rejected []Entry
+	var current, replaced, rejected []adminclient.Entry
 	for serial, record := range records {
 		c := issuedCertificate{clientcert.Serial(serial), record}
-		e := Entry{
+		e := adminclient.Entry{
 			Of: "user " + cmp.Or(c.User, "(unknown)"), For: clientPurpose, NotAfter: c.NotAfter, Serial: serial,
 			Note: newest.describe(c, active),
 		}
@@ -173,8 +164,10 @@ func (a *CA) clientEntries() ([]Entry, error) {
 			current = append(current, e)
 		}
 	}
-	for _, group := range [][]Entry{current, replaced, rejected} {
-		slices.SortFunc(group, func(a, b Entry) int { return cmp.Or(cmp.Compare(a.Of, b.Of), a.NotAfter.Compare(b.NotAfter)) })
+	for _, group := range [][]adminclient.Entry{current, replaced, rejected} {
+		slices.SortFunc(group, func(a, b adminclient.Entry) int {
+			return cmp.Or(cmp.Compare(a.Of, b.Of), a.NotAfter.Compare(b.NotAfter))
+		})
 	}
 	return slices.Concat(current, replaced, rejected), err
 }

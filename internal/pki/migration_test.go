@@ -24,7 +24,7 @@ func TestMigrationFromLostCAKeepsMutualTrust(t *testing.T) {
 	for _, m := range f.all {
 		a = f.open()
 		testkit.Must(t, f.pass(a))
-		if r, err := a.rotation(noClients); err != nil || r.Step != Migrating || !strings.Contains(r.Waiting, "member "+m.Name+": the member has no certificates from the built-in CA") {
+		if r, err := a.rotation(noClients); err != nil || r.Step != string(Migrating) || !strings.Contains(r.Waiting, "member "+m.Name+": the member has no certificates from the built-in CA") {
 			t.Errorf("before %s: %+v, %v", m.Name, r, err)
 		}
 		wantError(t, a.ForceStep(), "would be cut off")
@@ -40,7 +40,7 @@ func TestMigrationFromLostCAKeepsMutualTrust(t *testing.T) {
 		f.check("a pass")
 	}
 	url := f.all[1].PeerURLs[0]
-	if r, err := a.rotation(noClients); err != nil || r.Step != SignNew || r.MembersTrustOld || len(r.ExternalCAs) != 1 {
+	if r, err := a.rotation(noClients); err != nil || r.Step != string(SignNew) || r.MembersTrustOld || len(r.ExternalCAs) != 1 {
 		t.Errorf("the rotation is at %+v, %v", r, err)
 	}
 	if c := f.certificates(url); f.verify(app.Certificate, c.Clients) != nil || f.verify(c.Client, app.Clients) != nil || f.verify(lost.Peer, c.Members) == nil {

@@ -12,19 +12,14 @@ import (
 	"strings"
 	"time"
 
+	"kvd/internal/pki/adminclient"
 	"kvd/internal/pki/parentca"
 )
-
-// ParentCAState holds the signing request for a parent CA, and the result if there is one.
-type ParentCAState struct {
-	Request []byte `json:"request"`          // PKCS #10 request for the newest clients CA, in PEM
-	Signed  []byte `json:"signed,omitempty"` // the chain that was passed to Certify, in PEM
-}
 
 // ParentCA returns a signing request for the clients CA. A parent CA that signs it makes the
 // clients CA its intermediate. Clients that trust the parent then accept the members. Members never
 // trust the parent.
-func (a *CA) ParentCA() (*ParentCAState, error) {
+func (a *CA) ParentCA() (*parentca.State, error) {
 	c := a.current().newestForClients()
 	// The extensions mark the certificate as a CA and identify its key.
 	template := &x509.CertificateRequest{RawSubject: c.cert.RawSubject, ExtraExtensions: c.cert.Extensions}
@@ -32,7 +27,7 @@ func (a *CA) ParentCA() (*ParentCAState, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &ParentCAState{Request: encode("CERTIFICATE REQUEST", der), Signed: encodeCerts(c.parentChain...)}, nil
+	return &parentca.State{Request: encode("CERTIFICATE REQUEST", der), Signed: encodeCerts(c.parentChain...)}, nil
 }
 
 // newestForClients returns the clients CA that is active, or that is about to become active in a
@@ -177,12 +172,12 @@ func (a *CA) ParentExpiry() time.Time {
 }
 
 // parentEntries returns one Entry for each clients CA that a parent CA has signed.
-func (k *keys) parentEntries(now time.Time) (list []Entry) {
+func (k *keys) parentEntries(now time.Time) (list []adminclient.Entry) {
 	for _, c := range k.clients {
 		if c.parentChain == nil {
 			continue
 		}
-		e := Entry{
+		e := adminclient.Entry{
 			Of:       c.cert.Subject.CommonName,
 			For:      "clients that trust " + nameOf(c.parentChain[len(c.parentChain)-1]),
 			NotAfter: c.parentExpiry(),

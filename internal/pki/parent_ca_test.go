@@ -109,7 +109,7 @@ func TestClientsThatTrustTheParentCAAcceptTheMembers(t *testing.T) {
 			testkit.Must(t, f.pass(a))
 			check("waiting")
 		}
-		if r, err := a.rotation(noClients); err != nil || r.Step != TrustNew || !strings.Contains(r.Waiting, "kvctl cluster certify") {
+		if r, err := a.rotation(noClients); err != nil || r.Step != string(TrustNew) || !strings.Contains(r.Waiting, "kvctl cluster certify") {
 			t.Errorf("the rotation does not wait for the parent CA: %+v, %v", r, err)
 		}
 		testkit.Must(t, a.Certify(c.sign(t, a, asIs)))
@@ -126,7 +126,7 @@ func TestClientsThatTrustTheParentCAAcceptTheMembers(t *testing.T) {
 				t.Errorf("depth %d: after the rotation: %v", depth, err)
 			}
 		}
-		if r, err := f.open().rotation(noClients); err != nil || r.Step != Idle {
+		if r, err := f.open().rotation(noClients); err != nil || r.Step != string(Idle) {
 			t.Errorf("the rotation is at %+v, %v", r, err)
 		}
 	}

@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/internal/pki/adminclient"
 	"kvd/internal/state/member"
 	"kvd/internal/testkit"
 )
@@ -84,11 +85,11 @@ func TestCAOfVersion140KeepsItsClientCertificates(t *testing.T) {
 		checkRefused(false)
 		a := f.open()
 		list := testkit.Value(a.clientEntries())(t)
-		want := []Entry{
+		want := []adminclient.Entry{
 			{Of: "user app", NotAfter: app.NotAfter, Serial: app.SerialNumber.Text(16)},
 			{Of: "user gone", NotAfter: gone.NotAfter, Serial: gone.SerialNumber.Text(16), Note: "revoked"},
 		}
-		if !slices.EqualFunc(list, want, func(e, w Entry) bool {
+		if !slices.EqualFunc(list, want, func(e, w adminclient.Entry) bool {
 			return e.Of == w.Of && e.Serial == w.Serial && e.Note == w.Note && e.NotAfter.Unix() == w.NotAfter.Unix()
 		}) {
 			t.Errorf("the list is %+v, want %+v", list, want)

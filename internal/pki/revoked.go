@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"kvd/internal/base/clock"
+	"kvd/internal/pki/adminclient"
 	"kvd/internal/pki/clientcert"
 	"kvd/internal/state/member"
 )
@@ -56,7 +57,7 @@ const minSerialDigits = 8
 
 // Revoke revokes all client certificates of the named user, or the certificate whose serial number
 // starts with name. It returns the revoked certificates, which include all that share a key with a renewable one.
-func (a *CA) Revoke(name string) ([]Entry, error) {
+func (a *CA) Revoke(name string) ([]adminclient.Entry, error) {
 	records, err := a.unexpired()
 	if err != nil {
 		return nil, err
@@ -78,7 +79,7 @@ func (a *CA) Revoke(name string) ([]Entry, error) {
 	}
 	all, err := a.clientEntries()
 	named := revokedIn(revoked)
-	isUnaffected := func(e Entry) bool {
+	isUnaffected := func(e adminclient.Entry) bool {
 		return !revoked[e.Serial].Revoked && !named.hasKey(clientcert.Serial(e.Serial).Key())
 	}
 	return slices.DeleteFunc(all, isUnaffected), err

@@ -53,7 +53,7 @@ func TestAllMembersListRevokedCertificateUntilItExpires(t *testing.T) {
 
 	testkit.Value(a.Rotate())(t)
 	f.passes(a, 3)
-	if r, err := a.rotation(noClients); err != nil || r.Step != Idle {
+	if r, err := a.rotation(noClients); err != nil || r.Step != string(Idle) {
 		t.Errorf("the rotation waits for a revoked client: %+v, %v", r, err)
 	}
 	f.now = f.now.Add(2 * time.Hour)

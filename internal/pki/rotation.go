@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"kvd/internal/pki/adminclient"
 	"kvd/internal/pki/clientcert"
 	"kvd/internal/state/member"
 )
@@ -54,39 +55,6 @@ const (
 	TrustNew  Step = "introducing"
 	SignNew   Step = "replacing"
 )
-
-// Rotation reports the progress of a CA rotation to operators.
-type Rotation struct {
-	Step            Step   `json:"step"`
-	Waiting         string `json:"waiting,omitempty"` // what the rotation is waiting for
-	MembersTrustOld bool   `json:"members"`           // the peer ports still trust the old CA
-	// Users lists the users whose certificates come from the old CA. The old CA stays trusted until
-	// they have new ones.
-	Users []string `json:"programs,omitempty"`
-	// These fields describe the certificates from the old CA whose users have new ones only for other keys. A
-	// script that renews with fresh keys leaves those behind, so the rotation waits only for the renewable ones.
-	OrdinaryKeys  []string `json:"ordinary-keys,omitempty"`
-	RenewableKeys []string `json:"renewable-keys,omitempty"`
-	// Clients lists the clients that have presented a certificate from the old CA during the grace
-	// period, and have not visibly replaced it.
-	Clients []Use `json:"clients,omitempty"`
-	// Unknown has one message for each member whose clients may depend on the old CA unnoticed.
-	Unknown []string `json:"unknown,omitempty"`
-	// Until is the end of the grace period. The old CA is dropped at that time, unless a client uses
-	// it again. Until is zero if the rotation is waiting for something else.
-	Until time.Time `json:"until,omitzero"`
-	// ExternalCAs names the external CAs that clients may still use and trust.
-	ExternalCAs []string `json:"elsewhere,omitempty"`
-	// CA identifies the newest CA, and thus the latest rotation. Created is when its key was created.
-	CA      string    `json:"ca"`
-	Created time.Time `json:"created"`
-	// Started is set only in the response to the request that has created new CAs.
-	Started bool `json:"started,omitempty"`
-	// Finishing means that the signer has taken the last step, but reachable members may still trust the old CA.
-	Finishing bool `json:"finishing,omitempty"`
-	// JustEnded means that a rotation that waited for clients has ended automatically within the last hour.
-	JustEnded bool `json:"just-ended,omitempty"`
-}
 
 // Rotate starts a CA rotation, unless one is already in progress, and reports whether it did.
 // Renewal then advances the rotation.
@@ -167,8 +135,8 @@ func (a *CA) advance(before *keys, waiting delay, survey func() usage, log *slog
 	if err != nil {
 		return err
 	}
-	var r Rotation
-	r.awaitClients(before, before.clients.active().id(), records, survey(), a.now())
+	var r adminclient.Rotation
+	awaitClients(&r, before, before.clients.active().id(), records, survey(), a.now())
 	clientsPending := len(r.Users)+len(r.RenewableKeys) > 0 || len(r.Clients) > 0 || len(r.Unknown) > 0
 	inGracePeriod := !r.Until.IsZero()
 	needed := clientsPending || inGracePeriod || before.clients[0].external
@@ -337,7 +305,7 @@ const maxClientGrace = time.Hour
 // one. A client may be disconnected at any one moment, so both must have been true for a whole grace
 // period, which every member must have observed. If no valid certificate from the old CA is on record,
 // only a client that a member has seen can delay the rotation.
-func (r *Rotation) awaitClients(k *keys, successor string, records map[string]issuedRecord, u usage, now time.Time) {
+func awaitClients(r *adminclient.Rotation, k *keys, successor string, records map[string]issuedRecord, u usage, now time.Time) {
 	grace := min(k.validity/6, maxClientGrace)
 	var until time.Time
 	lastNeeded := func(at time.Time) {
@@ -366,7 +334,7 @@ func (r *Rotation) awaitClients(k *keys, successor string, records map[string]is
 	}
 	slices.Sort(r.Users)
 	r.Users = slices.Compact(r.Users)
-	harmless := func(c Use) bool {
+	harmless := func(c adminclient.Use) bool {
 		return !c.OldCA || c.Idle >= grace || now.After(c.NotAfter) || records[c.Serial].Revoked
 	}
 	for _, c := range u.Uses {
@@ -375,21 +343,21 @@ func (r *Rotation) awaitClients(k *keys, successor string, records map[string]is
 		}
 	}
 	r.Clients = slices.DeleteFunc(distinct(u.Uses), harmless)
-	connected := slices.ContainsFunc(r.Clients, func(c Use) bool { return c.Idle == 0 })
+	connected := slices.ContainsFunc(r.Clients, func(c adminclient.Use) bool { return c.Idle == 0 })
 	if len(r.Users)+len(r.RenewableKeys) == 0 && len(r.Unknown) == 0 && !connected {
 		r.Until = until
 	}
 }
 
 // Rotation returns the progress of a's rotation. It asks the given members for their clients.
-func (f *Fleet) Rotation(ctx context.Context, a *CA, all []member.Member) (Rotation, error) {
+func (f *Fleet) Rotation(ctx context.Context, a *CA, all []member.Member) (adminclient.Rotation, error) {
 	return a.rotation(func() usage { return f.usage(ctx, all, a.current()) })
 }
 
-func (a *CA) rotation(survey func() usage) (Rotation, error) {
+func (a *CA) rotation(survey func() usage) (adminclient.Rotation, error) {
 	a.mu.Lock()
 	k := a.keys
-	r := Rotation{Step: a.keys.step, Waiting: a.waiting.reason, MembersTrustOld: len(a.keys.members) > 1 || a.keys.plain}
+	r := adminclient.Rotation{Step: string(k.step), Waiting: a.waiting.reason, MembersTrustOld: len(a.keys.members) > 1 || a.keys.plain}
 	r.Finishing = a.finishing && k.step == Idle
 	for _, c := range a.keys.clients {
 		if a.keys.clients[0].external && c.external {
@@ -400,7 +368,7 @@ func (a *CA) rotation(survey func() usage) (Rotation, error) {
 	r.CA = k.newestForMembers().id()
 	r.Created = k.created()
 	r.JustEnded = a.now().Sub(k.autoEnded).Abs() < time.Hour
-	if r.Step != SignNew {
+	if k.step != SignNew {
 		return r, nil
 	}
 	var u usage
@@ -408,7 +376,7 @@ func (a *CA) rotation(survey func() usage) (Rotation, error) {
 		u = survey()
 	}
 	records, err := a.unexpired()
-	r.awaitClients(k, k.clients.active().id(), records, u, a.now())
+	awaitClients(&r, k, k.clients.active().id(), records, u, a.now())
 	return r, err
 }
 
@@ -434,8 +402,8 @@ func (a *CA) RotationStart() time.Time {
 }
 
 // Dependents returns the users and clients that a forced rotation would cut off: the rotation in
-// progress, or else a new one. It sets only Users, the keys, Clients and Unknown.
-func (f *Fleet) Dependents(ctx context.Context, a *CA, all []member.Member) (Rotation, error) {
+// progress, or else a new one.
+func (f *Fleet) Dependents(ctx context.Context, a *CA, all []member.Member) (adminclient.Dependents, error) {
 	k := a.current()
 	u := f.usage(ctx, all, k)
 	records, err := a.unexpired()
@@ -448,11 +416,10 @@ func (f *Fleet) Dependents(ctx context.Context, a *CA, all []member.Member) (Rot
 			u.Uses[i].OldCA = !u.Uses[i].OldCA
 		}
 	}
-	var r Rotation
-	r.awaitClients(k, successor, records, u, a.now())
-	return Rotation{
-		Users: r.Users, OrdinaryKeys: r.OrdinaryKeys, RenewableKeys: r.RenewableKeys, Clients: r.Clients, Unknown: u.unknown,
-	}, err
+	var r adminclient.Rotation
+	awaitClients(&r, k, successor, records, u, a.now())
+	r.Unknown = u.unknown
+	return r.Dependents, err
 }
 
 // checkNotSuperseded returns an error if the member trusts a newer CA than this signer has, so that

@@ -30,7 +30,7 @@ func (f *testFleet) rotate() (passes int) {
 		f.now = f.now.Add(time.Second)
 		testkit.Must(f.t, f.pass(a))
 		f.check(fmt.Sprintf("pass %d", passes))
-		if r, err := a.rotation(noClients); err != nil || !r.MembersTrustOld && (r.Step == Idle || len(r.Users) > 0) {
+		if r, err := a.rotation(noClients); err != nil || !r.MembersTrustOld && (r.Step == string(Idle) || len(r.Users) > 0) {
 			testkit.Must(f.t, err)
 			return passes
 		}
@@ -134,7 +134,7 @@ func TestRotationWaitsForUnreachableMember(t *testing.T) {
 	for range 5 {
 		testkit.Must(t, f.pass(a))
 	}
-	if r, err := a.rotation(noClients); err != nil || r.Step != TrustNew || !strings.Contains(r.Waiting, "member three") {
+	if r, err := a.rotation(noClients); err != nil || r.Step != string(TrustNew) || !strings.Contains(r.Waiting, "member three") {
 		t.Errorf("the rotation is at %+v, %v", r, err)
 	}
 	testkit.Must(t, a.ForceStep())
@@ -142,7 +142,7 @@ func TestRotationWaitsForUnreachableMember(t *testing.T) {
 		testkit.Must(t, f.pass(a))
 		f.check("a member was away")
 	}
-	if r, err := a.rotation(noClients); err != nil || r.Step != SignNew || !r.MembersTrustOld {
+	if r, err := a.rotation(noClients); err != nil || r.Step != string(SignNew) || !r.MembersTrustOld {
 		t.Errorf("the rotation is at %+v, %v", r, err)
 	}
 	f.broken = func(string, bool) bool { return false }
@@ -155,7 +155,7 @@ func TestRotationDoesNotCutOffClients(t *testing.T) {
 	app := f.signClient(a, "app", DefaultValidity)
 	f.rotate()
 	url := f.all[1].PeerURLs[0]
-	works := func(program *ClientCertificate) error {
+	works := func(program *adminclient.ClientCertificate) error {
 		c := f.certificates(url)
 		return errors.Join(f.verify(program.Certificate, c.Clients), f.verify(c.Client, program.Clients))
 	}
@@ -178,7 +178,7 @@ func TestRotationDoesNotCutOffClients(t *testing.T) {
 	for range 3 {
 		testkit.Must(t, f.pass(a))
 	}
-	if r, err := a.rotation(noClients); err != nil || r.Step != Idle {
+	if r, err := a.rotation(noClients); err != nil || r.Step != string(Idle) {
 		t.Errorf("the rotation does not complete once the client has a new certificate: %+v, %v", r, err)
 	}
 	if err := works(fresh); err != nil {
@@ -191,7 +191,7 @@ func TestRotationDoesNotCutOffClients(t *testing.T) {
 
 // newReissuedFleet returns a fleet in which the user app has had a certificate from the new CA for longer
 // than the grace period. old is the previous certificate.
-func newReissuedFleet(t *testing.T) (f *testFleet, a *CA, old *ClientCertificate) {
+func newReissuedFleet(t *testing.T) (f *testFleet, a *CA, old *adminclient.ClientCertificate) {
 	f = newFleet(t)
 	old = f.signClient(f.open(), "app", DefaultValidity)
 	f.rotate()
@@ -229,7 +229,7 @@ func TestRotationWaitsWhileClientMayUseOldCA(t *testing.T) {
 		fleet := f.renewal(a).Fleet
 		r := testkit.Value(fleet.Rotation(t.Context(), a, f.all))(t)
 		named := len(r.Clients) == 1 && r.Clients[0].User == "app" && r.Clients[0].Address == "10.0.0.9"
-		if (r.Step == Idle) != c.ends || named != (c.idle < maxClientGrace) || (len(r.Unknown) == 1) != c.older {
+		if (r.Step == string(Idle)) != c.ends || named != (c.idle < maxClientGrace) || (len(r.Unknown) == 1) != c.older {
 			t.Errorf("%s: %+v", c.name, r)
 		}
 		list := fmt.Sprint(testkit.Value(fleet.List(t.Context(), a))(t))
@@ -269,7 +269,7 @@ func TestAutomaticEndOfARotationIsReportedForAnHour(t *testing.T) {
 		}
 		f.passes(a, 3)
 		restarted := f.open()
-		if r := testkit.Value(restarted.rotation(noClients))(t); r.Step != Idle || r.JustEnded == forced {
+		if r := testkit.Value(restarted.rotation(noClients))(t); r.Step != string(Idle) || r.JustEnded == forced {
 			t.Errorf("forced %v: %+v", forced, r)
 		}
 		older := *a.current()
@@ -330,10 +330,10 @@ func TestListNamesOldCAExpiredUsesAndOmissions(t *testing.T) {
 type rotateCommand struct {
 	*testFleet
 	ca      *CA
-	app     *ClientCertificate // the newest certificate of app, or nil if it is revoked
-	lost    int                // the number of the request whose response is lost, counted down
-	started int                // how many rotations the commands have started
-	forced  int                // how many steps they have forced
+	app     *adminclient.ClientCertificate // the newest certificate of app, or nil if it is revoked
+	lost    int                            // the number of the request whose response is lost, counted down
+	started int                            // how many rotations the commands have started
+	forced  int                            // how many steps they have forced
 }
 
 func newRotateCommand(t *testing.T) *rotateCommand {

@@ -11,6 +11,7 @@ import (
 	"sync"
 	"time"
 
+	"kvd/internal/pki/adminclient"
 	"kvd/internal/state/member"
 	"kvd/internal/transport/listen"
 )
@@ -28,28 +29,14 @@ const (
 	jobInterval = time.Hour
 )
 
-// Use says that a client has presented a certificate to a member.
-type Use struct {
-	User      string        `json:"user"`
-	Address   string        `json:"address"`
-	Serial    string        `json:"serial"`
-	NotBefore time.Time     `json:"begins"`
-	NotAfter  time.Time     `json:"ends"`
-	OldCA     bool          `json:"old,omitempty"`  // the active CA did not issue the certificate
-	Idle      time.Duration `json:"idle,omitempty"` // since the last connection; 0 while one is open
-	// The times since the client first and last presented the certificate.
-	FirstHandshake time.Duration `json:"first,omitempty"`
-	LastHandshake  time.Duration `json:"last,omitempty"`
-}
-
-// IsCurrent reports whether the client is connected or about to reconnect.
-func (u Use) IsCurrent(now time.Time) bool {
+// IsCurrent reports whether the client of a use is connected or about to reconnect.
+func IsCurrent(u adminclient.Use, now time.Time) bool {
 	return u.Idle <= reconnectTime || u.Idle <= listen.RetryTime && !now.Before(u.NotAfter)
 }
 
 // usage is what one member or all members know about the client certificates in use.
 type usage struct {
-	Uses []Use `json:"uses"`
+	Uses []adminclient.Use `json:"uses"`
 	// Observed is the period before now that Uses covers. It is short after a restart.
 	Observed time.Duration `json:"observed"`
 	Omitted  int           `json:"omitted,omitempty"` // the number of uses beyond maxReportedUses
@@ -66,7 +53,7 @@ func (h *Host) uses(activeCA []byte) (u usage) {
 		if strings.HasPrefix(cert.Subject.CommonName, memberPrefix) {
 			continue
 		}
-		u.Uses = append(u.Uses, Use{
+		u.Uses = append(u.Uses, adminclient.Use{
 			User: fmt.Sprintf("%.128s", strings.ToValidUTF8(cert.Subject.CommonName, "?")), Address: use.Client, Idle: use.Idle,
 			Serial: cert.SerialNumber.Text(16), NotBefore: cert.NotBefore, NotAfter: cert.NotAfter,
 			OldCA:          !bytes.Equal(cert.AuthorityKeyId, activeCA),
@@ -81,13 +68,15 @@ func (h *Host) uses(activeCA []byte) (u usage) {
 func (h *Host) report(activeCA []byte) usage {
 	u := h.uses(activeCA)
 	now := h.clock()
-	rank := func(use Use) int {
+	rank := func(use adminclient.Use) int {
 		if use.OldCA && now.Before(use.NotAfter) {
 			return 0
 		}
 		return 1
 	}
-	slices.SortFunc(u.Uses, func(a, b Use) int { return cmp.Or(cmp.Compare(rank(a), rank(b)), cmp.Compare(a.Idle, b.Idle)) })
+	slices.SortFunc(u.Uses, func(a, b adminclient.Use) int {
+		return cmp.Or(cmp.Compare(rank(a), rank(b)), cmp.Compare(a.Idle, b.Idle))
+	})
 	if len(u.Uses) > maxReportedUses {
 		if omitted := u.Uses[maxReportedUses]; rank(omitted) == 0 {
 			u.Observed = min(u.Observed, omitted.Idle)
@@ -100,37 +89,37 @@ func (h *Host) report(activeCA []byte) usage {
 
 // InUse returns the client certificates that are in use on this member or were presented within
 // jobInterval, earliest expiry first.
-func (h *Host) InUse() []Use {
+func (h *Host) InUse() []adminclient.Use {
 	now := h.clock()
-	uses := slices.DeleteFunc(distinct(h.uses(nil).Uses), func(u Use) bool {
+	uses := slices.DeleteFunc(distinct(h.uses(nil).Uses), func(u adminclient.Use) bool {
 		expiredSince := now.After(u.NotAfter) && now.Add(-u.LastHandshake).Before(u.NotAfter)
-		return !u.IsCurrent(now) && (u.LastHandshake > jobInterval || expiredSince)
+		return !IsCurrent(u, now) && (u.LastHandshake > jobInterval || expiredSince)
 	})
-	slices.SortStableFunc(uses, func(a, b Use) int { return a.NotAfter.Compare(b.NotAfter) })
+	slices.SortStableFunc(uses, func(a, b adminclient.Use) int { return a.NotAfter.Compare(b.NotAfter) })
 	return uses
 }
 
 // distinct is like latest, but omits a past use if that user has since begun to present a newer certificate
 // from that address. If the old one is presented again, several clients share the address.
-func distinct(all []Use) []Use {
+func distinct(all []adminclient.Use) []adminclient.Use {
 	type client struct{ user, address string }
-	newest := map[client]Use{} // the earliest use of the newest certificate
+	newest := map[client]adminclient.Use{} // the earliest use of the newest certificate
 	for _, u := range all {
 		c := client{u.User, u.Address}
 		if cmp.Or(u.NotBefore.Compare(newest[c].NotBefore), cmp.Compare(u.FirstHandshake, newest[c].FirstHandshake)) > 0 {
 			newest[c] = u
 		}
 	}
-	return latest(slices.DeleteFunc(slices.Clone(all), func(u Use) bool {
+	return latest(slices.DeleteFunc(slices.Clone(all), func(u adminclient.Use) bool {
 		next := newest[client{u.User, u.Address}]
 		return u.Idle > 0 && u.NotBefore.Before(next.NotBefore) && u.LastHandshake > next.FirstHandshake
 	}))
 }
 
 // latest returns the latest use of each certificate from each address, sorted by user and address.
-func latest(all []Use) []Use {
+func latest(all []adminclient.Use) []adminclient.Use {
 	all = slices.Clone(all)
-	slices.SortFunc(all, func(a, b Use) int {
+	slices.SortFunc(all, func(a, b adminclient.Use) int {
 		return cmp.Or(
 			cmp.Compare(a.User, b.User),
 			cmp.Compare(a.Address, b.Address),
@@ -138,7 +127,7 @@ func latest(all []Use) []Use {
 			cmp.Compare(a.Idle, b.Idle),
 		)
 	})
-	return slices.CompactFunc(all, func(a, b Use) bool { return a.Serial == b.Serial && a.Address == b.Address })
+	return slices.CompactFunc(all, func(a, b adminclient.Use) bool { return a.Serial == b.Serial && a.Address == b.Address })
 }
 
 // usage asks all members concurrently which certificates their clients use.

@@ -41,7 +41,7 @@ type Server struct {
 	// Fleet returns access to the certificates of all members. It is called only if TLSDir is set.
 	Fleet func() pki.Fleet
 	// InUse is pki.Host.InUse. It is called only if TLSDir is set.
-	InUse func() []pki.Use
+	InUse func() []adminclient.Use
 	// Users returns this member's view of the users.
 	Users func() Users
 

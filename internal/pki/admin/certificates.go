@@ -15,6 +15,8 @@ import (
 
 	"kvd/internal/base/shell"
 	"kvd/internal/pki"
+	"kvd/internal/pki/adminclient"
+	"kvd/internal/pki/parentca"
 	"kvd/internal/state/member"
 	"kvd/internal/transport/listen"
 )
@@ -120,7 +122,7 @@ func (s *Server) revoke(r *http.Request, ca *pki.CA) (any, error) {
 
 // revocation describes a revoked certificate.
 type revocation struct {
-	pki.Entry
+	adminclient.Entry
 	Pending []string `json:"pending,omitempty"` // the members that may still accept it
 }
 
@@ -131,7 +133,7 @@ func (s *Server) parentCA(_ *http.Request, ca *pki.CA) (any, error) {
 
 // certify stores the certificate that a parent CA has signed.
 func (s *Server) certify(r *http.Request, ca *pki.CA) (any, error) {
-	var signed pki.ParentCAState
+	var signed parentca.State
 	if err := json.NewDecoder(http.MaxBytesReader(nil, r.Body, 64<<10)).Decode(&signed); err != nil {
 		return nil, err
 	}

@@ -12,6 +12,7 @@ import (
 	"kvd/internal/base/clock"
 	"kvd/internal/base/shell"
 	"kvd/internal/pki"
+	"kvd/internal/pki/adminclient"
 	"kvd/internal/pki/clientcert"
 	"kvd/internal/systemd"
 )
@@ -104,9 +105,9 @@ func (s *Server) conditionOf(e pki.Expiry, now time.Time) clientcert.Condition {
 const maxClientsNamed = 10
 
 // splitUses separates the clients that may be gone, so that they cannot displace the connected ones.
-func splitUses(uses []pki.Use, now time.Time) (current, past []pki.Use) {
+func splitUses(uses []adminclient.Use, now time.Time) (current, past []adminclient.Use) {
 	for _, u := range uses {
-		if u.IsCurrent(now) {
+		if pki.IsCurrent(u, now) {
 			current = append(current, u)
 		} else {
 			past = append(past, u)
@@ -117,8 +118,8 @@ func splitUses(uses []pki.Use, now time.Time) (current, past []pki.Use) {
 
 // withoutTimely removes the renewable certificates that expire soon only because their lifetime is short. Doctor and the
 // alerts would report them, and they would displace those that need attention.
-func withoutTimely(uses []pki.Use, now time.Time) []pki.Use {
-	return slices.DeleteFunc(uses, func(u pki.Use) bool {
+func withoutTimely(uses []adminclient.Use, now time.Time) []adminclient.Use {
+	return slices.DeleteFunc(uses, func(u adminclient.Use) bool {
 		period := clientcert.Period{Issued: u.NotBefore.Add(clientcert.Backdating), NotAfter: u.NotAfter}
 		expiresSoon := u.NotAfter.Sub(now) < clientcert.MaxExpiryWarningPeriod
 		return expiresSoon && clientcert.Serial(u.Serial).IsRenewable() && now.Before(period.ReplacedAt())
@@ -126,9 +127,9 @@ func withoutTimely(uses []pki.Use, now time.Time) []pki.Use {
 }
 
 // earliest returns the first use of each user and address, up to maxClientsNamed.
-func earliest(uses []pki.Use) (first []pki.Use) {
+func earliest(uses []adminclient.Use) (first []adminclient.Use) {
 	for _, u := range uses {
-		sameClient := func(other pki.Use) bool { return other.User == u.User && other.Address == u.Address }
+		sameClient := func(other adminclient.Use) bool { return other.User == u.User && other.Address == u.Address }
 		if len(first) < maxClientsNamed && !slices.ContainsFunc(first, sameClient) {
 			first = append(first, u)
 		}

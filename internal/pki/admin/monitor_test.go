@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"kvd/internal/pki"
+	"kvd/internal/pki/adminclient"
 	"kvd/internal/pki/clientcert"
 	"kvd/internal/storage/datadir"
 	"kvd/internal/testkit"
@@ -33,12 +34,12 @@ func (allBut) Enabled() bool                   { return true }
 func (missing allBut) Exists(name string) bool { return name != string(missing) }
 
 // runMonitor opens the CA of a data directory, and returns the monitor's warnings and metrics.
-func runMonitor(t *testing.T, files pki.Files, now time.Time, uses ...pki.Use) (warnings, metrics string) {
+func runMonitor(t *testing.T, files pki.Files, now time.Time, uses ...adminclient.Use) (warnings, metrics string) {
 	t.Helper()
 	var log strings.Builder
 	logger := slog.New(slog.NewTextHandler(&log, nil))
 	keyring := testkit.Value(pki.OpenKeyring(pki.Files{Dir: files.Dir}, logger))(t) // without the secret
-	s := &Server{Keyring: keyring, Logger: logger, InUse: func() []pki.Use { return uses }}
+	s := &Server{Keyring: keyring, Logger: logger, InUse: func() []adminclient.Use { return uses }}
 	s.Users = func() Users { return allBut("deleted") }
 	s.warn(t.Context(), now, minMembersToShare)
 	registry := prometheus.NewPedanticRegistry()
@@ -93,9 +94,9 @@ func TestMonitorWarnsAboutMissingSignerPolicy(t *testing.T) {
 
 func TestNonSignerReportsLimitedNumberOfExpiringClients(t *testing.T) {
 	now := time.Now()
-	var uses []pki.Use
+	var uses []adminclient.Use
 	for i := range 100 { // Each address has two certificates.
-		uses = append(uses, pki.Use{User: "app", Address: fmt.Sprint("10.0.0.", i/2), NotBefore: now.Add(-1000 * time.Hour), NotAfter: now.Add(time.Duration(i) * time.Hour)})
+		uses = append(uses, adminclient.Use{User: "app", Address: fmt.Sprint("10.0.0.", i/2), NotBefore: now.Add(-1000 * time.Hour), NotAfter: now.Add(time.Duration(i) * time.Hour)})
 	}
 	warnings, metrics := runMonitor(t, newFiles(t), now, uses...)
 	testkit.Contains(t, metrics, fmt.Sprintf("in_use_expiry_timestamp_seconds 10.0.0.0 app %d\n", now.Unix()))
@@ -106,11 +107,11 @@ func TestNonSignerReportsLimitedNumberOfExpiringClients(t *testing.T) {
 }
 
 func TestPastUsesNeitherCountAsInUseNorHideAConnectedClient(t *testing.T) {
-	var uses []pki.Use
+	var uses []adminclient.Use
 	for i := range maxClientsNamed {
-		uses = append(uses, pki.Use{User: "app", Address: fmt.Sprint(i), Idle: 10 * time.Minute})
+		uses = append(uses, adminclient.Use{User: "app", Address: fmt.Sprint(i), Idle: 10 * time.Minute})
 	}
-	warnings, metrics := runMonitor(t, newFiles(t), time.Now(), append(uses, pki.Use{User: "app", Address: "connected"})...)
+	warnings, metrics := runMonitor(t, newFiles(t), time.Now(), append(uses, adminclient.Use{User: "app", Address: "connected"})...)
 	testkit.Contains(t, metrics, "certificates_in_use 1\n", "in_use_expiry_timestamp_seconds connected", "idle_expiry_timestamp_seconds 0 app")
 	testkit.Contains(t, warnings, "remote-addr=connected")
 }
@@ -123,7 +124,7 @@ func TestRotationAndIdleClientAreExported(t *testing.T) {
 	if age := time.Since(a.RotationStart()); age.Abs() > time.Hour {
 		t.Errorf("the rotation began %v ago", age)
 	}
-	_, metrics := runMonitor(t, files, time.Now(), pki.Use{User: "job", Address: "10.0.0.9", Idle: 4 * time.Minute})
+	_, metrics := runMonitor(t, files, time.Now(), adminclient.Use{User: "job", Address: "10.0.0.9", Idle: 4 * time.Minute})
 	testkit.Contains(t, metrics, fmt.Sprint("rotation_start_timestamp_seconds ", a.RotationStart().Unix()), "idle_seconds 10.0.0.9 job 240")
 }
 
@@ -133,7 +134,7 @@ func TestEveryCertificateThatNeedsAttentionIsNamed(t *testing.T) {
 		files := newFiles(t)
 		testkit.Must(t, pki.Create(files, time.Now()))
 		a := testkit.Value(pki.Open(files))(t)
-		issue := func(sign func(crypto.PublicKey, string, time.Duration) (*pki.ClientCertificate, error), user string, days time.Duration) {
+		issue := func(sign func(crypto.PublicKey, string, time.Duration) (*adminclient.ClientCertificate, error), user string, days time.Duration) {
 			key, _, err := pki.NewKey()
 			testkit.Must(t, err)
 			testkit.Value(sign(key.Public(), user, days*day))(t)
@@ -171,7 +172,7 @@ func TestAShortLivedCertificateInUseIsExportedOnlyIfItsRenewalIsLate(t *testing.
 		for _, idle := range []time.Duration{0, 50 * time.Minute} {
 			end := time.Now().Add(c.left)
 			serial := clientcert.NewSerial(clientcert.IdentifyKey(nil), c.renewable)
-			use := pki.Use{User: "app", Serial: string(serial), NotBefore: end.Add(-c.lifetime), NotAfter: end, Idle: idle}
+			use := adminclient.Use{User: "app", Serial: string(serial), NotBefore: end.Add(-c.lifetime), NotAfter: end, Idle: idle}
 			if _, metrics := runMonitor(t, newFiles(t), time.Now(), use); strings.Contains(metrics, "expiry") != c.exported {
 				t.Errorf("%+v, idle for %v:\n%s", c, idle, metrics)
 			}

@@ -24,12 +24,12 @@ type Client struct {
 	Call func(method, path string, request, response any) error
 }
 
-// Entry describes a certificate in a listing. It mirrors pki.Entry.
+// Entry describes one certificate in a listing.
 type Entry struct {
-	Of       string    `json:"of"`
-	For      string    `json:"for"`
-	NotAfter time.Time `json:"ends"`
-	Note     string    `json:"note"`
+	Of       string    `json:"of"`     // the subject: a member, a user or a CA
+	For      string    `json:"for"`    // the certificate's purpose
+	NotAfter time.Time `json:"ends"`   // zero if unknown; Note gives the reason
+	Note     string    `json:"note"`   // a remark or a recommended action
 	Serial   string    `json:"serial"` // set only for client certificates
 }
 

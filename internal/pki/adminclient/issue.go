@@ -21,15 +21,16 @@ type ClientFiles struct {
 	KeyWasRevoked bool // another certificate for the same key is revoked
 }
 
-// clientCertificate is an issued client certificate. It mirrors pki.ClientCertificate.
-type clientCertificate struct {
-	Certificate   []byte    `json:"certificate"`
-	TrustBundle   []byte    `json:"authorities"`
-	NotAfter      time.Time `json:"ends"`
-	KeyWasRevoked bool      `json:"key-was-revoked"`
+// ClientCertificate holds what a client needs in addition to its private key, in PEM.
+type ClientCertificate struct {
+	Certificate []byte    `json:"certificate"`
+	Clients     []byte    `json:"authorities"` // the client's trust bundle
+	NotAfter    time.Time `json:"ends"`
+	// KeyWasRevoked means that another certificate for the same key is revoked.
+	KeyWasRevoked bool `json:"key-was-revoked,omitempty"`
 }
 
-func (c Client) signClient(csr []byte, user string, validity time.Duration, renewable bool) (issued clientCertificate, err error) {
+func (c Client) signClient(csr []byte, user string, validity time.Duration, renewable bool) (issued ClientCertificate, err error) {
 	request := map[string]any{"request": csr, "user": user, "life": validity.String(), "renewable": renewable}
 	err = c.Call(http.MethodPost, "/certificates/client", request, &issued)
 	return issued, err
@@ -57,7 +58,7 @@ func (c Client) IssueClient(out OutputDir, user string, validity time.Duration, 
 	if err != nil {
 		return nil, err
 	}
-	err = errors.Join(key.save(), out.write("ca.crt", issued.TrustBundle), out.write(user+".crt", issued.Certificate))
+	err = errors.Join(key.save(), out.write("ca.crt", issued.Clients), out.write(user+".crt", issued.Certificate))
 	if err != nil {
 		return nil, fileError(err)
 	}
@@ -96,7 +97,7 @@ func (c Client) IssueSealedClient(out OutputDir, user string, validity time.Dura
 	if err != nil {
 		return nil, err
 	}
-	files := map[string][]byte{user + ".crt": issued.Certificate, "ca.crt": issued.TrustBundle, name + ".cred": sealed.Bytes()}
+	files := map[string][]byte{user + ".crt": issued.Certificate, "ca.crt": issued.Clients, name + ".cred": sealed.Bytes()}
 	for file, data := range files {
 		if err := out.write(file, data); err != nil {
 			return nil, fileError(err)

@@ -11,37 +11,53 @@ import (
 	"kvd/internal/cluster/procedure"
 )
 
-// Rotation is the progress of a CA rotation. It mirrors pki.Rotation, which documents the fields.
+// Rotation reports the progress of a CA rotation to operators.
 type Rotation struct {
 	Dependents
-	Step            string    `json:"step"`
-	Waiting         string    `json:"waiting"`
-	MembersTrustOld bool      `json:"members"`
-	Until           time.Time `json:"until"`
-	ExternalCAs     []string  `json:"elsewhere"`
-	CA              string    `json:"ca"`
-	Created         time.Time `json:"created"`
-	Started         bool      `json:"started"`
-	Finishing       bool      `json:"finishing"`
-	JustEnded       bool      `json:"just-ended"`
+	Step            string `json:"step"`              // a pki.Step
+	Waiting         string `json:"waiting,omitempty"` // what the rotation is waiting for
+	MembersTrustOld bool   `json:"members"`           // the peer ports still trust the old CA
+	// Until is the end of the grace period. The old CA is dropped at that time, unless a client uses
+	// it again. Until is zero if the rotation is waiting for something else.
+	Until time.Time `json:"until,omitzero"`
+	// ExternalCAs names the external CAs that clients may still use and trust.
+	ExternalCAs []string `json:"elsewhere,omitempty"`
+	// CA identifies the newest CA, and thus the latest rotation. Created is when its key was created.
+	CA      string    `json:"ca"`
+	Created time.Time `json:"created"`
+	// Started is set only in the response to the request that has created new CAs.
+	Started bool `json:"started,omitempty"`
+	// Finishing means that the signer has taken the last step, but reachable members may still trust the old CA.
+	Finishing bool `json:"finishing,omitempty"`
+	// JustEnded means that a rotation that waited for clients has ended automatically within the last hour.
+	JustEnded bool `json:"just-ended,omitempty"`
 }
 
 // Dependents are the users and clients that need the CA that a rotation drops.
 type Dependents struct {
-	Users   []string `json:"programs"` // have no certificate from the new CA
-	Clients []Use    `json:"clients"`
-	Unknown []string `json:"unknown"` // why Clients may be incomplete
-
-	// These keys have no certificate from the new CA, although their users do.
-	OrdinaryKeys  []string `json:"ordinary-keys"`
-	RenewableKeys []string `json:"renewable-keys"`
+	Users []string `json:"programs,omitempty"` // have no certificate from the new CA
+	// Clients have presented a certificate from the old CA during the grace period, and have not visibly replaced it.
+	Clients []Use `json:"clients,omitempty"`
+	// Unknown has one message for each member whose clients may depend on the old CA unnoticed.
+	Unknown []string `json:"unknown,omitempty"`
+	// These keys have no certificate from the new CA, although their users do. A script that renews with fresh keys
+	// leaves those behind, so the rotation waits only for the renewable ones.
+	OrdinaryKeys  []string `json:"ordinary-keys,omitempty"`
+	RenewableKeys []string `json:"renewable-keys,omitempty"`
 }
 
-// Use says that a client has presented a certificate. It mirrors pki.Use.
+// Use says that a client has presented a certificate to a member.
 type Use struct {
-	User    string        `json:"user"`
-	Address string        `json:"address"`
-	Idle    time.Duration `json:"idle"`
+	User      string        `json:"user"`
+	Address   string        `json:"address"`
+	Serial    string        `json:"serial"`
+	NotBefore time.Time     `json:"begins"`
+	NotAfter  time.Time     `json:"ends"`
+	OldCA     bool          `json:"old,omitempty"`  // the active CA did not issue the certificate
+	Idle      time.Duration `json:"idle,omitempty"` // since the last connection; 0 while one is open
+	// The times since the client first and last presented the certificate.
+	FirstHandshake time.Duration `json:"first,omitempty"`
+	LastHandshake  time.Duration `json:"last,omitempty"`
 }
 
 // InProgress reports whether the old CA is still trusted on any port.

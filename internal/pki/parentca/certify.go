@@ -25,9 +25,9 @@ const (
 	signedFile  = "kvd-clients.crt"
 )
 
-// state is the request and response body of Endpoint. It mirrors pki.ParentCAState.
-type state struct {
-	Request []byte `json:"request,omitempty"` // in PEM
+// State is the request and response body of Endpoint.
+type State struct {
+	Request []byte `json:"request,omitempty"` // the PKCS #10 request for the newest clients CA, in PEM
 	Signed  []byte `json:"signed,omitempty"`  // the chain up to the parent's root, in PEM
 }
 
@@ -39,7 +39,7 @@ type Member struct {
 
 // IsSigned reports whether the member says that a parent CA has signed the cluster's clients CA.
 func (m Member) IsSigned() bool {
-	var current state
+	var current State
 	return m.Call(http.MethodGet, nil, &current) == nil && len(current.Signed) > 0
 }
 
@@ -48,7 +48,7 @@ func (m Member) IsSigned() bool {
 // again once the signed certificate exists. If once is set, Certify does nothing for a CA that is
 // already signed.
 func (a *CA) Certify(m Member, once bool) error {
-	var current state
+	var current State
 	if err := m.Call(http.MethodGet, nil, &current); err != nil || once && len(current.Signed) > 0 {
 		return err
 	}
@@ -74,7 +74,7 @@ func (a *CA) Certify(m Member, once bool) error {
 	for _, cert := range chain {
 		text = append(text, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert.Raw})...)
 	}
-	if err := m.Call(http.MethodPut, state{Signed: text}, &current); err != nil {
+	if err := m.Call(http.MethodPut, State{Signed: text}, &current); err != nil {
 		return err
 	}
 	first := slices.MinFunc(chain, func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) })
@@ -84,7 +84,7 @@ func (a *CA) Certify(m Member, once bool) error {
 
 // fetch returns the certificate that was signed offline. If it does not exist yet, fetch writes the
 // request, prints instructions and returns nil. It also writes the request if the certificate is already in use.
-func (a *CA) fetch(request *x509.CertificateRequest, current state, m Member) (*x509.Certificate, error) {
+func (a *CA) fetch(request *x509.CertificateRequest, current State, m Member) (*x509.Certificate, error) {
 	dir := filepath.Dir(a.file)
 	signed, err := ReadCertificates(filepath.Join(dir, signedFile))
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {

@@ -129,11 +129,11 @@ func newFakeSigner(t *testing.T) *fakeSigner {
 
 func (s *fakeSigner) serve(method string, request, response any) error {
 	if method == http.MethodPut {
-		s.signed = request.(state).Signed
+		s.signed = request.(State).Signed
 		return nil
 	}
 	der, err := x509.CreateCertificateRequest(rand.Reader, &x509.CertificateRequest{Subject: pkix.Name{CommonName: "kvd clients"}}, s.key)
-	*response.(*state) = state{Request: pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE REQUEST", Bytes: der}), Signed: s.signed}
+	*response.(*State) = State{Request: pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE REQUEST", Bytes: der}), Signed: s.signed}
 	return err
 }
 
