@@ -414,18 +414,14 @@ package-again: ## rebuild the packages and the image in another directory and ch
 repository: ## add the built packages to the apt and dnf repository in REPOSITORY (dist/repository), signed with KEY
 	@packaging/repository $(DIST) $(REPOSITORY)
 
-# The oldest packages from which upgrades, and downgrades back, are tested. They are built
-# with the current compiler and profile, so shared dependencies are compiled only once.
-OLDER := test/.cache/system/packages-a15a94f8ad287facde4734fba97d5b8d223f4b06
-# The packages of 1.7.2, the last release that does not coordinate its restarts.
-UNCOORDINATED := test/.cache/system/packages-72778b0af4156f71b13998edc049586fc8888a3c
-$(OLDER):         RELEASE := VERSION=0.1.0-dev COMMIT=a15a94f
-$(UNCOORDINATED): RELEASE := VERSION=1.7.2 COMMIT=72778b0a
-$(OLDER) $(UNCOORDINATED): test/.cache/system/packages-%:
-	@$(call require_commit,$*)
+# The packages of the previous release, from which upgrades, and downgrades back, are tested. They are
+# built with the current compiler and profile, so shared dependencies are compiled only once.
+PREVIOUS_PACKAGES := $(PREVIOUS_KVD:test/.cache/bin/kvd-%=test/.cache/system/packages-%)
+$(PREVIOUS_PACKAGES): test/.cache/system/packages-%:
+	@$(call require_commit,$(PREVIOUS))
 	rm -rf $@.make && mkdir -p $@.make
-	$(GIT) archive $* | tar -x -C $@.make
-	GOTOOLCHAIN=$$($(GO) env GOVERSION) $(MAKE) -C $@.make package $(RELEASE) \
+	$(GIT) archive $(PREVIOUS) | tar -x -C $@.make
+	GOTOOLCHAIN=$$($(GO) env GOVERSION) $(MAKE) -C $@.make package VERSION=$$(cat $@.make/VERSION) COMMIT=$* \
 		SOURCE_DATE_EPOCH=0 ARCHES=$(ARCH) DIST=dist PGO=$(abspath $(PGO))
 	mkdir $@.make/packages && mv $@.make/dist/kvd* $@.make/packages/
 	mv -T $@.make/packages $@ && rm -rf $@.make
@@ -440,9 +436,9 @@ test-system test-takeover: system-packages
 	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) $(GOTEST) -parallel 16 -count=1 -timeout 40m ./system -hosts $(SYSTEM_TESTS)
 
 .PHONY: system-packages
-system-packages: $(OLDER) $(UNCOORDINATED)
-	mkdir -p $(DIST) && rm -rf $(DIST)/previous $(DIST)/uncoordinated $(DIST)/system
-	cp -r $(OLDER) $(DIST)/previous && cp -r $(UNCOORDINATED) $(DIST)/uncoordinated
+system-packages: $(PREVIOUS_PACKAGES)
+	mkdir -p $(DIST) && rm -rf $(DIST)/previous $(DIST)/system
+	cp -r $(PREVIOUS_PACKAGES) $(DIST)/previous
 ifdef PACKAGED
 	mkdir $(DIST)/system && cp $(DIST)/kv*_$(ARCH).deb $(DIST)/kv*.$(if $(filter amd64,$(ARCH)),x86_64,aarch64).rpm $(DIST)/system/
 else
@@ -463,7 +459,7 @@ test-selinux: ## run the rpm's units in an emulated machine that enforces SELinu
 	KVD_TEST_SELINUX=1 $(MAKE) test-system SYSTEM_TESTS="-v -run 'UnderEnforcingSELinux'"
 
 .PHONY: system-needs
-system-needs: system-tree $(OLDER) $(UNCOORDINATED) ## prepare and cache the Debian image and the old packages for "make test-system"; needs root
+system-needs: system-tree $(PREVIOUS_PACKAGES) ## prepare and cache the Debian image and the previous release's packages for "make test-system"; needs root
 
 .PHONY: system-tree
 system-tree:

@@ -18,7 +18,7 @@ type release int
 
 const (
 	noRelease release = iota
-	oldRelease
+	previousRelease
 	thisRelease
 )
 
@@ -52,8 +52,8 @@ func (m hostModel) mustServe() bool { return m.etcdOwns || m.release != noReleas
 
 // runsThisRelease reports whether the version under test is responsible for the member.
 //
-// Version 1.7.2 does not withstand damage, so the host is downgraded only while it is undamaged, and
-// is not damaged before the next upgrade. The old version must then serve what this one has left.
+// The previous release is not under test, so the host is downgraded only while it is undamaged, and
+// is not damaged before the next upgrade. That release must then serve what this version has left.
 func (m hostModel) runsThisRelease() bool { return !m.etcdOwns && m.release == thisRelease }
 
 // An action is something that an administrator does.
@@ -75,8 +75,8 @@ func packageActions() []action {
 		effect:   func(m *hostModel) { m.release = thisRelease },
 		do:       (*administeredHost).installAndStart,
 	}, {
-		name: "upgrade from 1.7.2", repairs: true,
-		possible: func(m hostModel) bool { return m.release == oldRelease },
+		name: "upgrade from the previous release", repairs: true,
+		possible: func(m hostModel) bool { return m.release == previousRelease },
 		effect:   func(m *hostModel) { m.release = thisRelease },
 		do:       (*administeredHost).upgrade,
 	}, {
@@ -87,7 +87,7 @@ func packageActions() []action {
 	}, {
 		name:     "downgrade",
 		possible: func(m hostModel) bool { return m.runsThisRelease() && !m.damaged() && !m.dropIns },
-		effect:   func(m *hostModel) { m.release, m.sockets = oldRelease, false },
+		effect:   func(m *hostModel) { m.release = previousRelease },
 		do:       (*administeredHost).downgrade,
 	}, {
 		name:     "remove",
@@ -206,7 +206,7 @@ func newPlan(seed uint64) (initial hostModel, plan []action) {
 	initial = hostModel{fromEtcd: random.IntN(2) == 0, ownDisk: random.IntN(3) > 0, enabled: true}
 	initial.etcdOwns = initial.fromEtcd
 	if !initial.fromEtcd {
-		initial.release = []release{oldRelease, thisRelease}[random.IntN(2)]
+		initial.release = []release{previousRelease, thisRelease}[random.IntN(2)]
 	}
 	m := initial
 	add := func(a action) {
@@ -249,7 +249,7 @@ func names(plan []action) (all []string) {
 }
 
 func describePlan(initial hostModel, plan []action) string {
-	server := map[release]string{noRelease: "etcd", oldRelease: "kvd 1.7.2", thisRelease: "this version"}[initial.release]
+	server := map[release]string{noRelease: "etcd", previousRelease: "the previous release", thisRelease: "this version"}[initial.release]
 	return fmt.Sprintf("begin with %s (own disk: %t), then %q", server, initial.ownDisk, names(plan))
 }
 

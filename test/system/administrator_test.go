@@ -144,7 +144,7 @@ func (h *administeredHost) setUpEtcd() {
 
 func (h *administeredHost) setUpKvd() {
 	p := fixtures(h.t)
-	h.run("dpkg -i " + map[release]string{oldRelease: p.uncoordinatedDeb, thisRelease: p.deb}[h.model.release])
+	h.run("dpkg -i " + map[release]string{previousRelease: p.previousDeb, thisRelease: p.deb}[h.model.release])
 	var text string
 	for _, s := range memberSettings {
 		value := s[1]
@@ -206,18 +206,16 @@ func (h *administeredHost) installAndStart() {
 	h.try("systemctl start " + h.unit())
 }
 
-// upgrade also checks that the package restarts a healthy member, which would otherwise run the old version.
-func (h *administeredHost) upgrade() {
+func (h *administeredHost) upgrade()   { h.replacePackage(fixtures(h.t).deb) }
+func (h *administeredHost) downgrade() { h.replacePackage(fixtures(h.t).previousDeb) }
+
+// replacePackage also checks that the package restarts a healthy member, which would otherwise keep its version.
+func (h *administeredHost) replacePackage(deb string) {
 	before := h.property("kvd", "InvocationID")
-	h.installPackage()
+	h.run("dpkg -i " + deb)
 	if !h.model.etcdOwns && h.model.mustServe() {
 		testkit.Within(h.t, waitTimeout, "the member restarts", func() bool { return h.property("kvd", "InvocationID") != before })
 	}
-}
-
-// downgrade follows the manual, which says to disable the socket units first.
-func (h *administeredHost) downgrade() {
-	h.run(disableBoth + " && dpkg -i " + fixtures(h.t).uncoordinatedDeb)
 }
 
 // startOver is the only action that is meant to destroy the data.

@@ -141,12 +141,4 @@ func TestDocumentedPlaybookIsIdempotent(t *testing.T) {
 		play(0, "--limit="+one.name, "--extra-vars=kvd_retention=2h")
 		one.expect("kvctl get greeting", "hello")
 	})
-	hosts.step("an older version starts only once the settings are in kvd.toml", func() {
-		three.run("systemctl stop kvd && dpkg -i " + p.uncoordinatedDeb)
-		three.expectFailure(1, "systemctl start kvd")
-		three.waitFor("journalctl -u kvd", "KVD_CONFIG_NEEDS_1_12")
-		three.run(codeBelow(three.t, "reference/older-versions.md", "## Downgrading to kvd 1.11 or earlier", "sh"))
-		three.run("systemctl start kvd")
-		three.waitFor("kvctl get greeting", "hello")
-	})
 }

@@ -59,7 +59,7 @@ func TestClusterOfHostsSurvivesUpgradeAndReconfiguration(t *testing.T) {
 	one.run("mkdir -p /etc/kvd && " + makeKeys)
 	crt, key := one.run("cat /etc/kvd/tls/tls.crt"), one.run("cat /etc/kvd/tls/tls.key")
 	for i, h := range hosts {
-		h.run("apt-get install -y " + p.olderDeb)
+		h.run("apt-get install -y " + p.previousDeb)
 		h.write("/etc/kvd/tls/tls.crt", crt+"\n")
 		h.write("/etc/kvd/tls/tls.key", key+"\n")
 		h.run("chmod 0600 /etc/kvd/tls/tls.key")
@@ -81,13 +81,9 @@ func TestClusterOfHostsSurvivesUpgradeAndReconfiguration(t *testing.T) {
 		for i, h := range []*host{three, two, one} {
 			h.becomeLeader(on("kvd1", "kvd2", "kvd3"))
 			h.run("apt-get install -y " + p.deb)
+			h.waitForVersion(p.deb)
 			h.waitFor("systemctl status kvd", "Active: active (running)", `Status: "follower of kvd`, "3 of 3 members up", " in use, revision ")
-			h.waitFor("journalctl -u kvd", "version="+olderVersion, "Stopped kvd.service")
-			h.run("journalctl -u kvd | grep -E 'handed leadership over|transferred leadership'") // The wording depends on the release.
-			if i == 0 {                                                                          // older members count toward quorum, but cannot be restarted remotely
-				h.run("kvctl member may-stop --wait=2m && kvctl member may-stop --release")
-				h.expectFailure(1, "kvctl cluster restart", "kvd1 runs etcd or a kvd older than 1.8", "no member was restarted")
-			}
+			h.expect("journalctl -u kvd", "transferred leadership")
 			one.expect(fmt.Sprintf("kvctl --endpoints=%s put mark %d", on("kvd1", "kvd2", "kvd3"), i), "OK")
 		}
 		one.waitFor("journalctl -u watcher -o cat", "mark\n0\n", "mark\n1\n", "mark\n2")

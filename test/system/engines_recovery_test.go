@@ -9,20 +9,6 @@ import (
 	"kvd/test/oracle"
 )
 
-// examplesWithoutBackup is the commit of 1.14.0, whose examples have neither a backup nor a local socket.
-const examplesWithoutBackup = "622f14ad"
-
-// withOldExamples runs deploy with the files of examplesWithoutBackup, and then puts the current ones back.
-func (h engineHost) withOldExamples(deploy func()) {
-	for _, name := range []string{"compose.yaml", "kubernetes.yaml", "create-secrets"} {
-		path := "packaging/containers/" + name
-		h.write("/root/old", testkit.Output(h.t, "git", "show", examplesWithoutBackup+":"+path))
-		h.run("cat /root/old >/srv/kvd/" + path)
-	}
-	deploy()
-	h.run(inExamples + "cp /source/packaging/containers/*.yaml /source/packaging/containers/create-secrets .")
-}
-
 // recipe returns the only shell block of the recovery guide that contains part.
 func (h engineHost) recipe(part string) string {
 	h.t.Helper()
@@ -91,11 +77,12 @@ func testComposeRecipes(h composeHost) {
 		h.compose("printf %s " + line + " >>.env") // Some editors write no final line break.
 		_, target, _ = strings.Cut(line, "=")
 	}
-	h.step("a cluster from the old file adopts the new one without losing a write", func() {
+	h.step("a cluster adopts a new image without losing a write", func() {
 		h.run("docker load -i " + h.archive + " && docker tag " + h.image + " localhost/kvd:example")
-		h.withOldExamples(func() { h.compose("./create-secrets && docker compose up -d") })
+		h.compose("./create-secrets && docker compose up -d")
 		h.awaitSecured()
 		writer := h.startWriter("127.0.0.1", "https://127.0.0.1:2379", "https://127.0.0.1:22379", "https://127.0.0.1:32379")
+		h.run("docker commit --change 'LABEL changed=yes' $(docker create " + h.image + ") localhost/kvd:example")
 		h.compose(h.guideBlock("for member in"))
 		h.awaitSecured()
 		writer.expectNoLoss(h.t)
@@ -176,9 +163,9 @@ func TestEngineKubernetesFollowsTheRecoveryGuide(t *testing.T) {
 		}
 		h.waitFor(kubectl+"get pods | grep -c 0/1 | sed s/^/unready=/", "unready=3")
 	}
-	h.step("a cluster from the old manifest adopts the new one without losing a write", func() {
+	h.step("a running cluster gets a backup without losing a write", func() {
 		bucket := h.startBucket()
-		h.withOldExamples(h.deploy)
+		h.deploy()
 		h.run("kubectl label namespace kvd pod-security.kubernetes.io/enforce=restricted")
 		writer := h.startWriter("kvd.kvd.svc", h.exposeMembers()...)
 		h.run(inExamples + h.guideBlock("kubectl replace") + h.guideBlock("kubernetes.yaml &&"))

@@ -111,19 +111,22 @@ func configureTree(root string) error {
 	return os.WriteFile(filepath.Join(root, "etc/hosts"), []byte(hosts), 0o644)
 }
 
-// olderVersion is the version of the packages from which hosts upgrade: the oldest that the Makefile builds.
-const olderVersion = "0.1.0-dev"
-
 // packages are what the tests install, in one directory.
 type packages struct {
-	dir                          string
-	deb, rpm, olderDeb, olderRPM string // where a host has them
-	clientDeb, clientRPM         string
-	uncoordinatedDeb             string // of 1.7.2
+	dir                      string
+	deb, rpm                 string // where a host has them
+	clientDeb, clientRPM     string
+	previousDeb, previousRPM string // of the previous release
+}
+
+// versionOf returns the version of a deb of kvd, as its programs print it.
+func versionOf(deb string) string {
+	version, _, _ := strings.Cut(strings.TrimPrefix(filepath.Base(deb), "kvd_"), "-1_")
+	return strings.Replace(version, "~", "-", 1)
 }
 
 // collect copies the built packages to the directory that hosts see as /packages. The current version is in dist,
-// and older ones are in previous and uncoordinated.
+// and the previous release is in previous.
 func collect() (packages, error) {
 	p := packages{dir: filepath.Join(workdir, "packages")}
 	for _, c := range []struct {
@@ -134,9 +137,8 @@ func collect() (packages, error) {
 		{"system/kvd-*.rpm", "dist", &p.rpm},
 		{"system/kvctl_*.deb", "dist", &p.clientDeb},
 		{"system/kvctl-*.rpm", "dist", &p.clientRPM},
-		{"previous/kvd_*.deb", "previous", &p.olderDeb},
-		{"previous/kvd-*.rpm", "previous", &p.olderRPM},
-		{"uncoordinated/kvd_*.deb", "uncoordinated", &p.uncoordinatedDeb},
+		{"previous/kvd_*.deb", "previous", &p.previousDeb},
+		{"previous/kvd-*.rpm", "previous", &p.previousRPM},
 	} {
 		found, err := filepath.Glob(filepath.Join(os.Getenv("KVD_TEST_PACKAGES"), c.from))
 		if err != nil {

@@ -84,16 +84,17 @@ func TestRPMInstallsAsDocumented(t *testing.T) {
 	if len(all) != 3 {
 		t.Fatalf("%d blocks are marked", len(all))
 	}
-	h := newHost(t, "redhat")
+	p, h := fixtures(t), newHost(t, "redhat")
 	// On Debian, rpm must be forced to install, and does not know the installed packages.
 	h.write("/usr/local/sbin/rpm", "#!/bin/sh\nexec /usr/bin/rpm --nodeps --force-debian \"$@\"\n")
 	h.run("chmod +x /usr/local/sbin/rpm; ln -s /packages/previous /root/dist")
 	block := func(text string) { h.run("PATH=/usr/local/sbin:$PATH; " + text) }
 	block(all[0])
-	h.expect("systemctl is-active kvd || true; kvd version", "inactive", "kvd Version: "+olderVersion+"\n")
+	h.expect("systemctl is-active kvd || true; kvd version", "inactive", "kvd Version: "+versionOf(p.previousDeb)+"\n")
 	h.run(configure + "; systemctl start kvd; kvctl put greeting hello; ln -sfn /packages/dist /root/dist")
 	block(all[1])
-	h.waitFor("kvctl get greeting; journalctl -u kvd -t kvd -o cat --grep 'starting kvd' | grep -vc version="+olderVersion, "hello", "1")
+	h.waitForVersion(p.deb)
+	h.expect("kvctl get greeting", "hello")
 	block(all[2])
 	h.expect("systemctl is-active kvd || true; test -e /usr/bin/kvd || echo gone; ls /etc/kvd; ls -d /var/lib/kvd/member", "inactive", "gone", "kvd.toml.rpmsave", "/var/lib/kvd/member")
 }

@@ -18,7 +18,7 @@ func TestInterruptedInstallationCanBeCompleted(t *testing.T) {
 		h.expect("stat -c '%a %U:%G' /etc/kvd/kvd.toml; id kvd", "640 root:kvd")
 	}
 	h.step("power is cut after unpacking", func() {
-		h.run("dpkg --unpack " + p.olderDeb + " && sync")
+		h.run("dpkg --unpack " + p.previousDeb + " && sync")
 		h.powerOff()
 		h.boot()
 		h.run("dpkg --configure -a")
@@ -44,7 +44,7 @@ func TestInterruptedInstallationCanBeCompleted(t *testing.T) {
 		h.expect("kvctl get greeting", "hello")
 		h.run("dpkg --configure -a")
 		whole()
-		h.waitFor("journalctl -u kvd -t kvd -o cat --grep 'starting kvd' | grep -vc version="+olderVersion, "1")
+		h.waitForVersion(p.deb)
 		h.expect("kvctl get greeting", "hello")
 	})
 	h.step("it is killed amid the first installation after a purge", func() {

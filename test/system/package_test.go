@@ -265,11 +265,18 @@ done
 		h.t.Helper()
 		h.run("touch /root/enough")
 		h.waitFor("systemctl is-active writer || true", "inactive")
-		lost := h.run("kvctl --endpoints=" + endpoints + " get written/ --prefix --print-value-only | sort >/root/there; sort /root/acknowledged | comm -23 - /root/there")
-		if lost != "" {
-			h.t.Fatalf("acknowledged and lost: %s", lost)
-		}
+		h.expectAcknowledgedWrites(endpoints)
 		return h.acknowledged()
+	}
+}
+
+// expectAcknowledgedWrites checks that the cluster has every write that a host's writer has had acknowledged so far.
+func (h *host) expectAcknowledgedWrites(endpoints string) {
+	h.t.Helper()
+	lost := h.run("sort /root/acknowledged >/root/expected; kvctl --endpoints=" + endpoints +
+		" get written/ --prefix --print-value-only | sort | comm -23 /root/expected -")
+	if lost != "" {
+		h.t.Fatalf("acknowledged and lost: %s", lost)
 	}
 }
 
@@ -286,24 +293,21 @@ func (h *host) acknowledged() int {
 	return n
 }
 
-// TestAnUpgradeLosesNoAcknowledgedWrite replaces an older version while a client
+// TestAnUpgradeLosesNoAcknowledgedWrite replaces the previous release while a client
 // writes, and goes back.
 func TestAnUpgradeLosesNoAcknowledgedWrite(t *testing.T) {
 	t.Parallel()
 	p := fixtures(t)
 	h := newHost(t, "upgraded")
-	h.run("apt-get install -y " + p.olderDeb)
+	h.run("apt-get install -y " + p.previousDeb)
 	h.write("/etc/systemd/system/kvd.service.d/mine.conf", "[Service]\nNice=1\n")
 	h.run(configure + "; systemctl daemon-reload; systemctl enable --now kvd")
-	h.waitFor("journalctl -u kvd", "version="+olderVersion)
-	before := h.property("kvd", "MainPID")
+	h.waitForVersion(p.previousDeb)
 	stop := h.writer("127.0.0.1:2379")
 	h.run("apt-get install -y " + p.deb)
+	h.waitForVersion(p.deb)
 	h.acknowledgedBeyond(h.acknowledged())
-	if after := h.property("kvd", "MainPID"); after == before || after == "0" {
-		t.Errorf("process %s became %s", before, after)
-	}
-	out := h.waitFor("journalctl -u kvd -t kvd -o cat --grep 'starting kvd'", "version="+olderVersion)
+	out := h.run("journalctl -u kvd -t kvd -o cat --grep 'starting kvd'")
 	if strings.Count(out, "starting kvd") != 2 {
 		t.Errorf("not one restart:\n%s", out)
 	}
@@ -313,9 +317,9 @@ func TestAnUpgradeLosesNoAcknowledgedWrite(t *testing.T) {
 		h.expect("systemctl is-enabled kvd; systemctl show -p Nice kvd; systemctl is-system-running", "enabled", "Nice=1", "running")
 	}
 	kept()
-	h.step("the older version goes on with the data of the newer", func() {
-		h.run("apt-get install -y --allow-downgrades -o Dpkg::Options::=--force-confold " + p.olderDeb)
-		h.expect("kvd version; systemctl is-active kvd", "Version: "+olderVersion, "active")
+	h.step("the previous release goes on with the data of this version", func() {
+		h.run("apt-get install -y --allow-downgrades " + p.previousDeb)
+		h.waitForVersion(p.previousDeb)
 		h.acknowledgedBeyond(h.acknowledged())
 		kept()
 	})

@@ -133,7 +133,8 @@ func (h *host) checkOtherUser() {
 }
 
 func (h *host) checkCopiedUnit() {
-	h.run("dpkg-deb -x " + fixtures(h.t).uncoordinatedDeb + " old && grep -v ^Restart old/usr/lib/systemd/system/kvd.service >/etc/systemd/system/kvd.service; systemctl daemon-reload")
+	h.writeStored("/etc/systemd/system/kvd.service", "kvd.service")
+	h.run("systemctl daemon-reload")
 	h.setConfig(`listen-metrics-urls = "http://127.0.0.1:2381"`)
 	h.upgradeRestarts("kvctl cluster restart --timeout=2m")
 	h.expectSockets("127.0.0.1:2379", "127.0.0.1:2380", "127.0.0.1:2381")

@@ -51,9 +51,6 @@ func lossesWithBuiltInCA(s *site) {
 		one.waitFor(`kvctl doctor | grep -E 'was emptied|is missing its snapshot'`, "file:///mnt/backup/kvd")
 		s.waitBackup()
 	})
-	if !s.sockets {
-		s.hosts.step("the commands of 1.9.0 still work", s.followReleasedWithCA)
-	}
 	s.hosts.step("the cluster is restored", s.rollBack)
 	s.hosts.step("a member's data is bad", func() {
 		three.damageData()
@@ -141,12 +138,6 @@ func lossesWithManualSetup(s *site) {
 		s.hosts.step("all hosts have moved", s.changeAddress)
 		return
 	}
-	s.hosts.step("the commands of 1.9.0 still work", func() {
-		two.loseDisk()
-		three.loseDisk()
-		s.runLines(lines(releasedQuorumLoss + releasedRejoin))
-		s.checkServing()
-	})
 	lossesBesideEtcd(s)
 }
 
@@ -170,7 +161,7 @@ ETCD_QUOTA_BACKEND_BYTES=8388608
 
 // lossesBesideEtcd makes etcd the third member of a manually configured cluster, and then kvd again.
 func lossesBesideEtcd(s *site) {
-	one, two, three := s.hosts[0], s.hosts[1], s.hosts[2]
+	one, three := s.hosts[0], s.hosts[2]
 	s.hosts.step("a member of etcd loses its data", func() {
 		three.switchToEtcd()
 		s.checkServing()
@@ -181,11 +172,6 @@ func lossesBesideEtcd(s *site) {
 	s.hosts.step("the wrong keys were deleted beside etcd", func() {
 		one.moveLeader("host1")
 		s.deleteAndRestoreKeys()
-	})
-	s.hosts.step("the mixed cluster is restored as in 1.9.0", func() {
-		s.waitBackup()
-		s.runLines(lines(releasedRestore+releasedRestoreOfEtcd+releasedRestoreOfEach), one, two)
-		s.checkServing()
 	})
 	s.hosts.step("the database is full", func() {
 		one.waitFor("head -c 1000000 /dev/zero | kvctl put junk", "database space exceeded")

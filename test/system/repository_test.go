@@ -95,10 +95,10 @@ func TestHostsInstallFromARepository(t *testing.T) {
 		h.run("rm /etc/apt/sources.list") // there is no network
 		h.write("/root/block", strings.ReplaceAll(blocks(t, withRepository)[0], published, "file:///packages/repository"))
 		h.run("sh -e /root/block </dev/null")
-		h.expectNot("kvd version", "Version: "+olderVersion)
-		// The older packages have kvd.toml as a file that dpkg asks about.
-		h.run("apt-get install -y --allow-downgrades -o Dpkg::Options::=--force-confold kvd=" + strings.Replace(olderVersion, "-", "~", 1) + "-1")
-		h.expect("kvd version", "Version: "+olderVersion)
+		p := fixtures(t)
+		h.expect("kvd version", "kvd Version: "+versionOf(p.deb)+"\n")
+		h.run("apt-get install -y --allow-downgrades kvd=$(dpkg-deb -f " + p.previousDeb + " Version)")
+		h.expect("kvd version", "kvd Version: "+versionOf(p.previousDeb)+"\n")
 		r.sh(`sed -i 's/^Origin: kvd/Origin: another/' "$1/deb/InRelease"`, r.dir)
 		h.expect("apt-get update 2>&1 || true", "BADSIG")
 	})

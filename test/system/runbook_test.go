@@ -231,3 +231,5 @@ func (h *host) runOnTerminal(command string) string {
 		}
 	}
 }
+
+func lines(text string) []string { return strings.Split(strings.TrimSpace(text), "\n") }

@@ -26,21 +26,6 @@ cat /told
 	wantAbsent(t, out, "systemctl start", "systemctl restart", "systemctl enable", "try-restart")
 }
 
-// An older version enabled the sockets only for sockets.target.
-func TestRPMUpgradeMakesTheServiceWantItsSockets(t *testing.T) {
-	t.Parallel()
-	out := runScript(t, byRPM+`
-rpm -i "$rpm"
-sed -i 's/^\*is-enabled\*)/*is-enabled*kvd-peer*)/' /usr/bin/systemctl
-: >/told
-command rpm -qp --qf '%{POSTIN}' "$rpm" >/scriptlet
-sh /scriptlet 2
-cat /told
-`)
-	wantLines(t, out, "systemctl --no-reload enable kvd.socket")
-	wantAbsent(t, out, "enable kvd-peer.socket")
-}
-
 func TestAnUpgradeOfTheRPMKeepsOwnersAndModes(t *testing.T) {
 	t.Parallel()
 	out := runScript(t, byRPM+`
@@ -139,7 +124,7 @@ func TestTheRPMRunsItsScripts(t *testing.T) {
 	t.Parallel()
 	p := fixtures(t)
 	h := newHost(t, "rpm")
-	h.run("rpm -i --nodeps --force-debian " + p.olderRPM)
+	h.run("rpm -i --nodeps --force-debian " + p.previousRPM)
 	h.expect("id kvd", "(kvd)")
 	h.expect("stat -c '%a %U:%G' /etc/kvd/kvd.toml", "640 root:kvd")
 	h.expect("systemctl is-active kvd || true", "inactive")

@@ -15,7 +15,7 @@ func TestUnitsRunWithFewPrivileges(t *testing.T) {
 	h.step("the generator logs its errors", h.checkGeneratorLog)
 	h.step("restarts work after a downgrade and an upgrade", h.checkDowngradeAndUpgrade)
 	h.step("the printed remedy opens the restart socket", h.checkRestartRemedy)
-	h.step("a member that lacks the socket's group is restarted by an upgrade", h.checkMemberWithoutGroup)
+	h.step("an upgrade coordinates the restart of another user's member", h.checkUpgradeAsOtherUser)
 	h.step("the hooks depend on neither root nor the service's environment", h.checkHooksIgnoreEnvironment)
 	h.step("the sockets stay closed without the data mount", h.checkSocketsNeedMount)
 }
@@ -58,7 +58,7 @@ func (h *host) checkGeneratorLog() {
 
 func (h *host) checkDowngradeAndUpgrade() {
 	p := fixtures(h.t)
-	h.run("dpkg -i " + p.uncoordinatedDeb + " && dpkg -i " + p.deb)
+	h.run("dpkg -i " + p.previousDeb + " && dpkg -i " + p.deb)
 	h.upgradeRestarts("kvctl cluster restart --timeout=1m")
 }
 
@@ -69,21 +69,18 @@ func (h *host) checkRestartRemedy() {
 	h.run(remedy + " && kvctl member may-stop && kvctl member may-stop --release")
 }
 
-// checkMemberWithoutGroup starts a process with the groups that the unit of 1.11 gives it.
-func (h *host) checkMemberWithoutGroup() {
-	const asEtcd = "[Service]\nUser=etcd\nGroup=etcd\nRuntimeDirectory=aws\n"
-	const withoutGroup = "/etc/systemd/system/kvd.service.d/zz-kvd-restart.conf" // hides the generated drop-in
-	h.write(serviceDropIn, asEtcd)
-	h.write(withoutGroup, "")
+// checkUpgradeAsOtherUser gives the script a restart command that fails, so only the member can restart itself.
+func (h *host) checkUpgradeAsOtherUser() {
+	h.write(serviceDropIn, "[Service]\nUser=etcd\nGroup=etcd\nRuntimeDirectory=aws\n")
 	h.run("useradd -r etcd; chmod -R o+rX /etc/kvd; systemctl daemon-reload; systemctl restart kvd")
-	h.upgradeRestarts("rm " + withoutGroup + "; systemctl daemon-reload; /usr/libexec/kvd-restart false")
+	h.upgradeRestarts("/usr/libexec/kvd-restart false")
 }
 
 // checkHooksIgnoreEnvironment hides systemctl from the service, which then cannot query systemd.
 func (h *host) checkHooksIgnoreEnvironment() {
 	const hidden = "[Service]\nUser=etcd\nGroup=etcd\nEnvironment=PATH=/nowhere\n"
 	h.write(serviceDropIn, hidden)
-	h.run("systemctl restart kvd-restart.socket; " + enableBoth + "; systemctl restart kvd")
+	h.run(enableBoth + "; systemctl restart kvd")
 	h.expectSockets("127.0.0.1:2379", "127.0.0.1:2380")
 	h.expectNot("systemctl show -p ExecStopPostEx kvd", "privileged")
 	h.run("systemctl stop kvd")
@@ -181,8 +178,7 @@ func TestTheServiceDoesNotDependOnTheRestartGroup(t *testing.T) {
 	h.step("both packages create it, although the site's file lacks it", func() {
 		const rpm = "rpm --nodeps --force-debian "
 		h.run(rpm + "-i " + fixtures(t).rpm + " && groupdel kvd-restart && " + rpm + "-e kvd")
-		h.run("dpkg -i " + fixtures(t).uncoordinatedDeb + " && systemctl enable --now kvd && kvctl put greeting hello")
-		h.upgradeRestarts("dpkg -i " + fixtures(t).deb)
+		h.run("dpkg -i " + fixtures(t).deb + " && systemctl enable --now kvd && kvctl put greeting hello")
 		h.expect("stat -c %u:%G /run/kvd-restart.sock", "850:kvd-restart")
 	})
 	h.step("the member serves and restarts without it", func() {

@@ -91,23 +91,21 @@ func TestAClusterWithSocketsSurvivesAReboot(t *testing.T) {
 	hosts[2].run("kvd config check --unit")
 }
 
-// TestUpgradesInTheSameSecondKeepQuorum upgrades three hosts at once while a client writes.
+// TestUpgradesInTheSameSecondKeepQuorum rolls a cluster with mTLS and authentication from the previous release to this
+// version and back, while a client writes. Each package is installed on all three hosts at once.
 func TestUpgradesInTheSameSecondKeepQuorum(t *testing.T) {
 	t.Parallel()
 	hosts, p := mixedHosts(t), fixtures(t)
 	one, two, three := hosts[0], hosts[1], hosts[2]
 	for _, h := range hosts {
-		h.run("dpkg -i " + p.uncoordinatedDeb)
+		h.run("dpkg -i " + p.previousDeb)
 	}
 	hosts.createCluster()
 	stopWriter := one.writer(allEndpoints + rootTLS)
+	hosts.checkSecuredCluster(p.previousDeb)
 
-	hosts.step("from 1.7.2 the members restart at once, and come back", func() {
-		before := hosts.processes()
-		hosts.upgrade(p.deb)
-		hosts.awaitRestarts(before)
-	})
 	since := one.run("date +%s.%N")
+	hosts.step("an upgrade restarts the members one at a time", func() { hosts.roll(p.deb) })
 	hosts.step("a rolling restart ends with the leader, and moves the ports to the sockets", func() {
 		for _, h := range hosts {
 			h.run(enableBoth)
@@ -118,20 +116,6 @@ func TestUpgradesInTheSameSecondKeepQuorum(t *testing.T) {
 		hosts.awaitRestarts(before)
 		three.expectSockets("10.78.0.3:2379", "10.78.0.3:2380")
 	})
-	hosts.step("the members restart one at a time, and refuse no connection", func() {
-		for i, h := range hosts {
-			h.write("/root/connect", fmt.Sprintf(`while :; do curl -s --max-time 60 -o /dev/null %s https://%s:2379/version; echo $? >>/root/results; sleep 0.05; done`, rootTLS, hostAddress(i)))
-			h.run("systemd-run --unit=connect sh /root/connect")
-		}
-		before := hosts.processes()
-		hosts.upgrade(p.deb)
-		hosts.awaitRestarts(before)
-		for _, h := range hosts {
-			if statuses := h.run("systemctl stop connect; sort -u /root/results"); statuses != "0" {
-				h.t.Errorf("%s: curl exited with %q", h.name, statuses)
-			}
-		}
-	})
 	hosts.step("may-stop lets one member go", func() {
 		two.expect("kvctl member may-stop --wait=2m", "kvd2 may be stopped")
 		three.expectFailure(1, "kvctl member may-stop", "the restart lock, which kvd2 holds")
@@ -140,7 +124,7 @@ func TestUpgradesInTheSameSecondKeepQuorum(t *testing.T) {
 		three.run("kvctl member may-stop --wait=2m && systemctl restart kvd")
 		hosts.awaitIdle()
 	})
-	hosts.checkOneDownAtATime(since)
+	hosts.checkOneDownAtATime(since, 2)
 
 	hosts.step("while a host is off the others wait", func() {
 		three.powerOff()
@@ -149,10 +133,72 @@ func TestUpgradesInTheSameSecondKeepQuorum(t *testing.T) {
 		hosts[:2].expectWaiting(before, "kvd3")
 		three.boot()
 		hosts[:2].awaitRestarts(before)
-		hosts[:2].checkOneDownAtATime(since)
+		hosts[:2].checkOneDownAtATime(since, 3)
 	})
 	hosts.step("a release that does not start takes one member", func() { hosts.checkBrokenRelease() })
+	hosts.step("a downgrade restarts the members one at a time, and refuses no connection", func() {
+		for i, h := range hosts {
+			h.write("/root/connect", fmt.Sprintf(`while :; do curl -s --max-time 60 -o /dev/null %s https://%s:2379/version; echo $? >>/root/results; sleep 0.05; done`, rootTLS, hostAddress(i)))
+			h.run("systemd-run --unit=connect sh /root/connect")
+		}
+		hosts.roll(p.previousDeb)
+		for _, h := range hosts {
+			if statuses := h.run("systemctl stop connect; sort -u /root/results"); statuses != "0" {
+				h.t.Errorf("%s: curl exited with %q", h.name, statuses)
+			}
+		}
+	})
 	t.Logf("%d writes acknowledged", stopWriter())
+	hosts.expectEqualHashes()
+}
+
+// roll installs a package on all hosts at once, and checks how the members move to its version.
+func (g hostGroup) roll(deb string) {
+	g[0].t.Helper()
+	since, before := g[0].run("date +%s.%N"), g.processes()
+	g.upgrade(deb)
+	g.awaitRestarts(before)
+	g.checkOneDownAtATime(since, 1)
+	g.checkSecuredCluster(deb)
+}
+
+// checkSecuredCluster checks that the members run the version of a package, require certificates on both ports, and
+// have the same data, which includes every write that the first host's writer has had acknowledged.
+func (g hostGroup) checkSecuredCluster(deb string) {
+	g[0].t.Helper()
+	for i, h := range g {
+		h.waitForVersion(deb)
+		h.expect("kvctl auth status", "Authentication Status: true")
+		for _, port := range []string{"2379", "2380"} {
+			h.expect("! curl -sSk https://"+hostAddress(i)+":"+port+"/version", "curl: (")
+		}
+	}
+	g[0].acknowledgedBeyond(g[0].acknowledged())
+	g[0].expectAcknowledgedWrites(allEndpoints + rootTLS)
+	g.expectEqualHashes()
+}
+
+// waitForVersion waits until the member serves in a process that has the version of a package.
+func (h *host) waitForVersion(deb string) {
+	h.t.Helper()
+	h.waitFor("journalctl -t kvd -o cat --grep 'starting kvd' _PID=$(systemctl show --value -p MainPID kvd) && systemctl is-active kvd",
+		"version="+versionOf(deb)+" ", "active")
+}
+
+// expectEqualHashes compares the members' keys at the current revision.
+func (g hostGroup) expectEqualHashes() {
+	t := g[0].t
+	t.Helper()
+	revision := g[0].run(`kvctl get idle -w fields | sed -n 's/^"Revision" : //p'`)
+	var hashes []string
+	for _, h := range g {
+		// The linearizable read waits until the member has applied that revision.
+		hashes = append(hashes, h.expect("kvctl get idle >/dev/null && kvctl endpoint hashkv -w fields --rev="+revision+` | grep '^"Hash'`,
+			`"Hash" : `, `"HashRevision" : `+revision))
+	}
+	if len(slices.Compact(slices.Clone(hashes))) != 1 {
+		t.Fatalf("the members have the hashes %q", hashes)
+	}
 }
 
 // brokenRelease makes /root/broken.deb, whose kvd passes its check and then fails to start.
@@ -244,8 +290,8 @@ func (g hostGroup) expectWaiting(before []string, down string) {
 }
 
 // checkOneDownAtATime reads from the journals when each member began to stop and when it served
-// again. The hosts share a clock.
-func (g hostGroup) checkOneDownAtATime(since string) {
+// again. The hosts share a clock. There must have been at least that many restarts per member.
+func (g hostGroup) checkOneDownAtATime(since string, restarts int) {
 	t := g[0].t
 	t.Helper()
 	type event struct {
@@ -273,7 +319,7 @@ func (g hostGroup) checkOneDownAtATime(since string) {
 			down = ""
 		}
 	}
-	if stops < 2*len(g) {
+	if stops < restarts*len(g) {
 		t.Fatalf("the journals have only %d stops: %v", stops, events)
 	}
 }
