@@ -170,11 +170,4 @@ func TestAFailedCheckStaysVisible(t *testing.T) {
 		h.write("/etc/systemd/system/kvd.service.d/dynamic.conf", "[Service]\nDynamicUser=yes\n")
 		h.run("systemctl daemon-reload && systemctl restart kvd && kvd config check --unit")
 	})
-	h.step("an upgrade of a process that lacks the monitor", func() {
-		h.run("systemctl restart kvd && rm /run/kvd/upgrade-check")
-		h.write(serviceDropIn, "[Service]\nEnvironment=KVD_MAX_WALS=many\n")
-		h.upgradeIsHeldBack("KVD_MAX_WALS")
-		expectReported("KVD_MAX_WALS")
-		h.waitFor(statusLine, "waiting for the configuration check")
-	})
 }

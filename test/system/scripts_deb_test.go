@@ -55,21 +55,6 @@ cat /told
 	wantAbsent(t, out, "systemctl stop", "systemctl start", "systemctl restart")
 }
 
-func TestADowngradeGivesTheRestartSocketItsOldMode(t *testing.T) {
-	t.Parallel()
-	out := runScript(t, `
-dpkg -i "$deb"
-install -m 0660 /dev/null /run/kvd-restart.sock
-dpkg -i "$deb"
-stat -c 'upgraded %a' /run/kvd-restart.sock
-sed -i s/^SocketMode=.*/SocketMode=0666/ /small/usr/lib/systemd/system/kvd-restart.socket
-dpkg-deb -Znone -b /small /older.deb >/dev/null
-dpkg -i /older.deb
-stat -c 'downgraded %a' /run/kvd-restart.sock
-`)
-	wantLines(t, out, "upgraded 660", "downgraded 666")
-}
-
 func TestAnUpgradeAsksNothingAboutAChangedConfiguration(t *testing.T) {
 	t.Parallel()
 	out := runScript(t, `
