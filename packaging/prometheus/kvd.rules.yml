@@ -13,7 +13,7 @@ groups:
         annotations:
           summary: '{{ $value }} members of {{ $labels.job }} are down or cannot be scraped.'
           description: 'Check the hosts and `journalctl -u kvd`. The cluster stays available as long as it has quorum.'
-      # The second half applies if no member reports the number of voters, because all are down or run kvd 1.13 or older.
+      # The second half applies if no member reports the number of voters, because all are down or run etcd.
       # A member that is down then counts as a voter, unless it was a learner at each scrape of the last day.
       - alert: KvdQuorumAtRisk
         expr: |-
@@ -268,10 +268,9 @@ groups:
         annotations:
           summary: 'The p99 database commit latency on {{ $labels.instance }} is {{ $value }} s.'
           description: 'Check the disk. Writes block once kvd_flush_pending_bytes reaches kvd_flush_pending_limit_bytes.'
-      # The constant is for kvd up to 1.12, which does not report its limit.
       - alert: KvdFlushBehind
         expr: |-
-          min_over_time(kvd_flush_pending_bytes{job=~"kvd.*"}[10m]) > 0.75 * kvd_flush_pending_limit_bytes{job=~"kvd.*"} or min_over_time(kvd_flush_pending_bytes{job=~"kvd.*"}[10m]) > 50331648
+          min_over_time(kvd_flush_pending_bytes{job=~"kvd.*"}[10m]) > 0.75 * kvd_flush_pending_limit_bytes{job=~"kvd.*"}
         labels:
           severity: warning
         annotations:
@@ -404,10 +403,9 @@ groups:
         annotations:
           summary: 'The certificate that user {{ $labels.user }} presents from {{ $labels.address }} expires in {{ $value | humanizeDuration }}.'
           description: 'Renew it with `kvctl client-certificate` unless that has been done, and restart the application.'
-      # kvd 1.4.0 does not report whether it is a signer, so this alert is silent while such a member is up.
       - alert: KvdNoSigner
         expr: |-
-          sum by (job) (kvd_authority_signer{job=~"kvd.*"}) == 0 unless on (job) (kvd_tls_expiry_timestamp_seconds{job=~"kvd.*"} unless on (job, instance) kvd_authority_signer{job=~"kvd.*"})
+          sum by (job) (kvd_authority_signer{job=~"kvd.*"}) == 0
         for: 1h
         labels:
           severity: warning

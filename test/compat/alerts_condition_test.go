@@ -53,6 +53,7 @@ func TestEachImpairmentFiresOneAlert(t *testing.T) {
 		"a nearly full index":        {usage("kvd_index_bytes", "90+0x20", "kvd_index_quota_bytes", "100"), "KvdIndexQuotaLow"},
 		"an index without a quota":   {usage("kvd_index_bytes", "90+0x20", "kvd_index_quota_bytes", "0"), ""},
 		"a small flush budget":       {usage("kvd_flush_pending_bytes", "90+0x20", "kvd_flush_pending_limit_bytes", "100"), "KvdFlushBehind"},
+		"a large flush budget":       {usage("kvd_flush_pending_bytes", "6e7+0x20", "kvd_flush_pending_limit_bytes", "1e8"), ""},
 		"failing backup snapshots":   {series{`kvd_backup_snapshot_consecutive_failures{job="kvd",target="t"}`: "3+0x20"}, "KvdBackupSnapshotsFail"},
 		"an old rotation":            {series{`kvd_authority_rotation_start_timestamp_seconds{job="kvd"}`: "-90000+0x20"}, "KvdRotationUnfinished"},
 		"a rejected client":          {series{`kvd_tls_client_failing_seconds{job="kvd",address="x",reason="y"}`: "0+60x20"}, "KvdClientsRejected"},

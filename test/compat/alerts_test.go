@@ -146,8 +146,8 @@ func TestQuorumAlertDoesNotCountSpares(t *testing.T) {
 	testRules(t, cases.String())
 }
 
-// A member of 1.4.0 may be the signer without saying so, and one of etcd never is.
-func TestCAAlertsAllowForOlderMembers(t *testing.T) {
+// A process that does not use the built-in CA, such as etcd or a proxy, is never a signer.
+func TestCAAlertsFollowSignersAndExpiries(t *testing.T) {
 	t.Parallel()
 	const (
 		signer  = "kvd_authority_signer"
@@ -158,7 +158,7 @@ func TestCAAlertsAllowForOlderMembers(t *testing.T) {
 		day     = 86400
 	)
 	type shown map[string]int
-	signs, cannot, older, etcd := shown{signer: 1, tls: 90 * day}, shown{signer: 0, tls: 90 * day}, shown{tls: 90 * day}, shown{"etcd_server_has_leader": 1}
+	signs, cannot, ownCA, etcd := shown{signer: 1, tls: 90 * day}, shown{signer: 0, tls: 90 * day}, shown{tls: 90 * day}, shown{"etcd_server_has_leader": 1}
 	var cases strings.Builder
 	for name, c := range map[string]struct {
 		members []shown
@@ -167,8 +167,8 @@ func TestCAAlertsAllowForOlderMembers(t *testing.T) {
 		"one signs":              {[]shown{signs, cannot}, ""},
 		"none signs":             {[]shown{cannot, cannot}, "KvdNoSigner"},
 		"none signs beside etcd": {[]shown{cannot, etcd}, "KvdNoSigner"},
-		"an older one may sign":  {[]shown{cannot, older}, ""},
-		"no authority":           {[]shown{older, older}, ""},
+		"one has its own CA":     {[]shown{cannot, ownCA}, "KvdNoSigner"},
+		"no authority":           {[]shown{ownCA, ownCA}, ""},
 		"a program has time":     {[]shown{{signer: 1, program: 15 * day}}, ""},
 		"an old one is in use":   {[]shown{{signer: 1, program: 300 * day}, {signer: 0, inUse: 13 * day}}, "KvdClientCertificateInUseExpires"},
 		"a second key expires":   {[]shown{{signer: 1, program: 300 * day, issued + ` condition="other-key"`: 13 * day}}, "KvdClientCertificateExpires"},
