@@ -19,9 +19,13 @@ func shell(t *testing.T, kvctl oracle.Binary, endpoint string) *screen {
 	if err != nil {
 		t.Skip("there is no bash here")
 	}
+	const library = "/usr/share/bash-completion/bash_completion"
+	if _, err := os.Stat(library); err != nil {
+		t.Skip("the package bash-completion is not installed")
+	}
 	script := filepath.Join(t.TempDir(), "rc")
 	text := "PS1='ready> '\nbind 'set bell-style none'\nbind 'set enable-bracketed-paste off'\nexport KVCTL_ENDPOINTS=" + endpoint +
-		"\nkvctl() { " + kvctl.Path + " \"$@\"; }\nsource <(kvctl completion bash)\n"
+		"\nkvctl() { " + kvctl.Path + " \"$@\"; }\nsource " + library + "\nsource <(kvctl completion bash)\n"
 	testkit.Must(t, os.WriteFile(script, []byte(text), 0o600))
 	s := open(t, oracle.Binary{Name: "bash", Path: bash}, 200, "--noprofile", "--rcfile", script, "-i")
 	s.expect("ready> ")
