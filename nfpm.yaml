@@ -18,6 +18,7 @@ description: |
   package also includes kvctl, the command-line client.
 license: Apache-2.0
 conflicts: [kvctl]
+recommends: [bash-completion]
 overrides:
   deb:
     # libc6 is needed only for the loader of position-independent executables.
@@ -65,7 +66,6 @@ contents:
   - {src: systemd/kvd-backup@.timer, dst: /usr/lib/systemd/system/kvd-backup@.timer, file_info: {mode: 0644}}
   - {src: systemd/kvd-renew@.service, dst: /usr/lib/systemd/system/kvd-renew@.service, file_info: {mode: 0644}}
   - {src: systemd/kvd-renew@.timer, dst: /usr/lib/systemd/system/kvd-renew@.timer, file_info: {mode: 0644}}
-  - {src: systemd/system-generators/kvd-renew-generator, dst: /usr/lib/systemd/system-generators/kvd-renew-generator, file_info: {mode: 0755}}
   - {dst: /etc/kvctl, type: dir, file_info: {mode: 0755}}
   - {src: ../../../bin/kvd, dst: /usr/lib/systemd/system-generators/kvd-generator, type: symlink, file_info: {mode: 0777}}
   - {src: systemd/system-preset/80-kvd.preset, dst: /usr/lib/systemd/system-preset/80-kvd.preset, file_info: {mode: 0644}}

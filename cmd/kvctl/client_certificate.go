@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -112,6 +113,10 @@ func (o *clientCertificateOptions) check(args []string) error {
 	}
 	if o.renewable && o.sealed {
 		errs = append(errs, errors.New("--renewable cannot be used with --systemd, because the renewal needs an unencrypted key file"))
+	}
+	parent, name := filepath.Split(filepath.Clean(o.dir))
+	if o.renewable && parent == certdir.SystemParent+"/" && strings.Contains(name, `\`) {
+		errs = append(errs, fmt.Errorf("--dir=%s: kvd-renew@.service rejects a name with a backslash; choose another name", o.dir))
 	}
 	return errors.Join(errs...)
 }

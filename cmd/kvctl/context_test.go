@@ -32,6 +32,7 @@ func TestContextThatNamesNoSingleClusterIsRejected(t *testing.T) {
 		{"", "--context=plain --cert=a get a", "cannot be combined with --cert"},
 		{"ETCDCTL_ENDPOINTS=127.0.0.1:1", "--context=plain get a", "ETCDCTL_ENDPOINTS"},
 		{"", "client-certificate app --renew --endpoints=127.0.0.1:1", "omit --endpoints and app"},
+		{"", `client-certificate app --renewable --dir=/etc/kvctl/my\x2dapp/ --endpoints=127.0.0.1:1`, "rejects a name with a backslash"},
 	} {
 		if r := runWith([]string{"HOME=" + home, c.variable}, "", strings.Fields(c.line)); !strings.Contains(r.errs, c.want) {
 			t.Errorf("%s: got %q, want %q", c.line, r.errs, c.want)

@@ -16,6 +16,7 @@ description: |
   certificate. The kvd package includes all of it, and the server.
 license: Apache-2.0
 conflicts: [kvd]
+recommends: [bash-completion]
 scripts:
   postinstall: packaging/kvctl/postinstall
 overrides:
@@ -32,7 +33,6 @@ contents:
   - {src: "${DIST}/${ARCH}/kvctl", dst: /usr/bin/kvctl, expand: true, file_info: {mode: 0755}}
   - {src: systemd/kvd-renew@.service, dst: /usr/lib/systemd/system/kvd-renew@.service, file_info: {mode: 0644}}
   - {src: systemd/kvd-renew@.timer, dst: /usr/lib/systemd/system/kvd-renew@.timer, file_info: {mode: 0644}}
-  - {src: systemd/system-generators/kvd-renew-generator, dst: /usr/lib/systemd/system-generators/kvd-renew-generator, file_info: {mode: 0755}}
   - {dst: /etc/kvctl, type: dir, file_info: {mode: 0755}}
 
   - {src: "${DIST}/made/completion/kvctl.bash", dst: /usr/share/bash-completion/completions/kvctl, expand: true, file_info: {mode: 0644}}

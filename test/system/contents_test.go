@@ -28,7 +28,6 @@ var files = []struct{ both, deb, rpm string }{
 	{both: `-rwxr-xr-x root:root /usr/libexec/kvd-restart`},
 	{both: `-rw-r--r-- root:root /usr/lib/systemd/system/kvd[a-z@-]*\.(service|socket|timer)`},
 	{both: `l[rwx-]{9} root:root /usr/lib/systemd/system-generators/kvd-generator`}, // nfpm gives a link in an rpm no mode, and Linux uses none
-	{both: `-rwxr-xr-x root:root /usr/lib/systemd/system-generators/kvd-renew-generator`},
 	{both: `-rw-r--r-- root:root /usr/lib/systemd/system-preset/80-kvd\.preset`},
 	{both: `-rw-r--r-- root:root /etc/needrestart/conf\.d/kvd\.conf`},
 	{rpm: `drwxr-xr-x root:root (/etc/needrestart|/usr/share/(kvd|doc/kvd|licenses/kvd|zsh|fish|bash-completion))(/[a-z_.-]+)?`},
@@ -151,6 +150,14 @@ func TestConfigurationFilesAreMarkedAsSuch(t *testing.T) {
 	wantLines(t, out, "cn /etc/kvd/kvd.toml", "cn /etc/kvd/backup.env", "cn /etc/needrestart/conf.d/kvd.conf")
 	if n := len(regexp.MustCompile(`(?m)^[a-z]*c`).FindAllString(out, -1)); n != 3 {
 		t.Errorf("%d files are configuration:\n%s", n, out)
+	}
+}
+
+func TestThePackagesRecommendBashCompletion(t *testing.T) {
+	t.Parallel()
+	for _, name := range []string{"kvd", "kvctl"} {
+		wantLines(t, testkit.Output(t, "dpkg-deb", "-f", findPackage(t, name+"_*_amd64.deb"), "Recommends"), "bash-completion")
+		wantLines(t, testkit.Output(t, "rpm", "-qp", "--recommends", findPackage(t, name+"-*.x86_64.rpm")), "bash-completion")
 	}
 }
 

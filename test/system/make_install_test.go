@@ -22,6 +22,17 @@ func stubPrograms(t *testing.T, version string) string {
 	return bin
 }
 
+func TestMakeInstallRemovesTheRenewalGenerator(t *testing.T) {
+	t.Parallel()
+	packageDir(t)
+	left := testkit.Output(t, "sh", "-ec", `generators=$0/usr/local/lib/systemd/system-generators
+		mkdir -p $generators && touch $generators/kvd-renew-generator
+		cd ../.. && DESTDIR=$0 PREFIX=/usr/local packaging/install $1 >/dev/null && ls $generators`, t.TempDir(), stubPrograms(t, "newer"))
+	if left != "kvd-generator\n" {
+		t.Errorf("the generators are %q", left)
+	}
+}
+
 // TestInterruptedMakeInstallLeavesOneCompleteVersion ends an installation over
 // an older one at commands that it calls: by a signal that it can see, and by one
 // that it cannot.

@@ -2,6 +2,7 @@ package system
 
 import (
 	"fmt"
+	"strings"
 	"testing"
 )
 
@@ -33,10 +34,12 @@ func TestRenewalUnitReachesAnyDirectoryButNoOtherSecret(t *testing.T) {
 		})
 		h.step("any directory keeps its owners and modes", h.checkRenewalDirectories)
 		h.step("the sandbox has no other secret, and root's commands have the whole host", h.checkRenewalSandbox)
-		h.step("a name may have an escape", func() {
-			h.run(`cp -a /etc/kvctl/app '/etc/kvctl/my\x2dapp' && systemctl daemon-reload && systemctl start 'kvd-renew@my\x2dapp'`)
+		h.step("a name with a backslash is rejected", func() {
+			const unit = ` 'kvd-renew@my\x2dapp'`
+			h.expectFailure(1, `cp -a /etc/kvctl/app '/etc/kvctl/my\x2dapp' && systemctl start`+unit)
+			h.expectFailure(3, "systemctl status --full"+unit, "Active: failed", "must not have a backslash")
 		})
-		h.step("a drop-in for 1.14 keeps its paths, and gains no secret", h.checkRenewalDropIn)
+		h.step("a command in a drop-in reaches only the paths that the drop-in mounts", h.checkRenewalDropIn)
 		h.step("a drop-in that mounts another directory keeps its reload command", func() {
 			h.write("/etc/kvctl/bound.env", "RELOAD_COMMAND=touch /run/bound\n")
 			h.write("/etc/systemd/system/kvd-renew@bound.service.d/bind.conf", "[Service]\nBindPaths=/var/lib/bound:/etc/kvctl/bound\n")
@@ -80,25 +83,41 @@ ExecStartPost=/bin/test -s /etc/kvctl/app/seen
 ExecStartPost=+/bin/cp /etc/kvctl/app/seen /etc/seen
 ExecStartPost=+/bin/sh -c '! mountpoint /etc/kvctl/app'
 `)
-	h.run("ln -s /dev/null /etc/systemd/system/kvd-renew@app.service.d/0-kvd-host-root.conf") // keeps the empty root
 	h.expect("systemctl daemon-reload && systemctl start kvd-renew@app && cat /etc/seen", "kvd1", "nameserver 127.0.0.53", "finished")
 	h.expectNot("cat /etc/seen", "exposed")
 }
 
+// checkRenewalDropIn follows the guide, first without its mounts.
 func (h *host) checkRenewalDropIn() {
-	h.run(`cp -a /etc/kvctl/app /opt/app && cp -a /etc/kvctl/app /etc/kvctl/custom && touch /etc/kvctl/custom/reload-pending &&
-		echo 127.0.0.1:1 >>/opt/app/endpoints && echo 'RELOAD_COMMAND=touch /var/lib/reloaded' >/etc/kvctl/custom.env`)
-	h.write("/opt/wrapper", "test ! -s /etc/shadow && test ! -e /var/lib/secret && exec kvctl client-certificate --renew --dir=/opt/app\n")
-	h.write("/etc/systemd/system/kvd-renew@custom.service.d/override.conf", `[Service]
-ExecStartPre=
-ExecStart=/bin/sh /opt/wrapper
-ReadWritePaths=/opt/app
-ExecStartPost=/bin/cp /etc/kvctl/custom/app.crt /etc/kvctl/custom/bundle.pem
-`)
-	h.run("systemctl daemon-reload && systemctl start kvd-renew@custom")
-	h.run("cmp /opt/app/endpoints /etc/kvctl/app/endpoints && ls /etc/kvctl/custom/bundle.pem /var/lib/reloaded")
-	h.expectFailure(1, "mv /etc/kvctl/custom /var/lib && ln -s /var/lib/custom /etc/kvctl && systemctl start kvd-renew@custom")
-	h.waitFor("journalctl -t kvctl", "a link to /var/lib/custom", "sandbox")
+	const path = "/etc/systemd/system/kvd-renew@app.service.d/override.conf"
+	dropIn := codeBelow(h.t, "guides/applications.md", "### Add commands to the renewal", "ini")
+	withoutMounts, _, _ := strings.Cut(dropIn, "Bind")
+	h.write("/opt/app/bin/make-keystore", "test ! -e /etc/secret && test ! -e /srv/secret && cat $1/app.crt $1/app.key >$2/keystore\n")
+	h.run("mkdir /var/lib/app/tls && rm /etc/systemd/system/kvd-renew@app.service.d/* /etc/kvctl/app.env")
+	h.write(path, withoutMounts+"ReadWritePaths=/var/lib/app/tls\n")
+	h.expectFailure(1, "systemctl daemon-reload && systemctl start kvd-renew@app")
+	h.waitFor("journalctl -t sh", "open /opt/app/bin/make-keystore")
+
+	h.write(path, dropIn+"ExecStartPost=+/bin/cp /var/lib/app/tls/keystore /srv/keystore\n")
+	h.run("systemctl daemon-reload && systemctl start kvd-renew@app && cat /etc/kvctl/app/app.crt /etc/kvctl/app/app.key | cmp - /srv/keystore")
+}
+
+// 1.15.0 widens the sandbox with a generator, which an upgrade must remove with its output. Delete this test when
+// that is no longer the previous release.
+func TestAnUpgradeLeavesNoWiderRenewalSandbox(t *testing.T) {
+	t.Parallel()
+	p, h := fixtures(t), newHost(t, "narrowed")
+	h.write("/etc/systemd/system/kvd-renew@app.service.d/override.conf", "[Service]\nExecStart=/bin/true\n")
+	const rpm = "rpm --nodeps --force-debian "
+	for _, c := range []struct{ install, upgrade, remove string }{
+		{"dpkg -i " + p.previousDeb, "dpkg -i " + p.deb, "dpkg -P kvd"},
+		{rpm + "-i " + p.previousRPM, rpm + "-U " + p.rpm, rpm + "-e kvd"},
+	} {
+		const showRoot = ` && echo "[$(systemctl show --value -p RootDirectory kvd-renew@app)]"`
+		h.expect(c.install+showRoot, "[]")
+		h.expect(c.upgrade+showRoot, "[/run/kvd.renew/app/root]")
+		h.run(c.remove)
+	}
 }
 
 func TestAPackageSwapDuringARenewalKeepsTheTimer(t *testing.T) {

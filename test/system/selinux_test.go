@@ -92,12 +92,6 @@ func TestEveryUnitRunsUnderEnforcingSELinux(t *testing.T) {
 		h.expect("stat -c '%U %a' /var/lib/app/app.crt", "daemon 600")
 		h.expectDaemon()
 	})
-	h.step("with RHEL's policy, only a drop-in that clears the hidden paths keeps the host's files", func() {
-		h.write("/etc/systemd/system/kvd-renew@cleared.service.d/paths.conf", "[Service]\nInaccessiblePaths=\n")
-		h.write("/etc/systemd/system/kvd-renew@other.service.d/paths.conf", "[Service]\nReadWritePaths=/opt\n")
-		h.run("mkdir -p /etc/selinux/targeted generated && /usr/lib/systemd/system-generators/kvd-renew-generator generated")
-		h.run(`test "$(ls generated)" = kvd-renew@cleared.service.d`)
-	})
 	h.step("the sockets and their generator", func() {
 		h.run(enableBoth + " && systemctl stop kvd && systemctl start kvd")
 		h.expect("systemctl cat kvd.socket kvd-peer.socket", "kvd.socket.d/00-kvd-config.conf", "kvd-peer.socket.d/00-kvd-config.conf")
