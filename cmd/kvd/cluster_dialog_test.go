@@ -176,7 +176,7 @@ func TestJoinReadsTokenFromPrivateSources(t *testing.T) {
 		{args: []string{"-"}, in: "“" + word + "”"},
 		{args: []string{"-"}, in: provision.TokenVariable + "=" + word},
 		{args: []string{"-"}, in: "export " + provision.TokenVariable + "='" + word + "'\n"},
-		{args: []string{"-"}, in: "f\xfcr " + word, fault: "invalid UTF-8"},
+		{args: []string{"-"}, in: "f\xfcr " + word},
 		{fault: "a join token is required"},
 		{args: []string{"-"}, in: "yes\n", fault: "standard input contains no join token"},
 		{args: []string{"-"}, in: word[:len(word)-3], fault: "incomplete or damaged"},

@@ -415,7 +415,7 @@ func (c securedCluster) revokeClient(t *testing.T) *tls.Config {
 	t.Helper()
 	thief := c.clientConfig(t, "thief")
 	open := []*tls.Conn{testkit.Value(c[0].handshake(t, thief))(t), testkit.Value(c[1].handshake(t, thief))(t)}
-	if status, said := c[0].administer(t, http.MethodDelete, "/kvd/cluster/certificates/thief", ""); status != http.StatusOK || !strings.Contains(said, `"note":"revoked"`) {
+	if status, said := c[0].administer(t, http.MethodDelete, "/kvd/cluster/certificates/thief?wait=5s", ""); status != http.StatusOK || !strings.Contains(said, `"note":"revoked"`) {
 		t.Errorf("%d %s", status, said)
 	}
 	for i, conn := range open {

@@ -20,6 +20,7 @@ import (
 
 	"kvd/internal/base/bounded"
 	"kvd/internal/base/clock"
+	"kvd/internal/client/apiclient"
 	"kvd/internal/config"
 	"kvd/internal/doctor/symptom"
 	"kvd/internal/pki"
@@ -126,7 +127,7 @@ func RejectedTLSFiles(ctx context.Context, c *config.Config) (reason string, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, validateTimeout)
 	defer cancel()
-	response, err := getLocal(ctx, c.Listen.Local, tlsCheckPath)
+	response, err := apiclient.Transport{}.Get(ctx, "unix:"+c.Listen.Local, tlsCheckPath)
 	if err != nil {
 		return "", err
 	}

@@ -5,10 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
-	"net"
-	"net/http"
 	"net/url"
 	"os"
 	"path/filepath"
@@ -17,8 +14,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/prometheus/common/expfmt"
-	"github.com/prometheus/common/model"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"golang.org/x/sys/unix"
@@ -26,6 +21,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"kvd/internal/base/prose"
+	"kvd/internal/client/apiclient"
 	"kvd/internal/config"
 	"kvd/internal/doctor"
 	"kvd/internal/state/mvcc"
@@ -107,10 +103,7 @@ func awaitsSystemd(path string) bool {
 	return false
 }
 
-const (
-	validateTimeout = 10 * time.Second // for the running member's responses
-	maxMetricsBytes = 16 << 20
-)
+const validateTimeout = 10 * time.Second // for the running member's responses
 
 // validateRunning reads the data sizes of the running member, which may be an older version. It
 // returns the limits of configuration c that this data would exceed. The default limits derive from
@@ -120,7 +113,7 @@ func validateRunning(ctx context.Context, c *config.Config) config.Errors {
 	ctx, cancel := context.WithTimeout(ctx, validateTimeout)
 	defer cancel()
 	v := &validation{config: c, asService: true}
-	gauges, err := readGauges(ctx, c.Listen.Local)
+	gauges, err := apiclient.Transport{}.Gauges(ctx, "unix:"+c.Listen.Local)
 	if err != nil {
 		if kind, _ := kindOf(c); kind == datadir.Member { // validate reports the error.
 			v.warn("the data was not checked against this version's limits, "+
@@ -187,39 +180,6 @@ func (v *validation) checkLimits(s *settings, gauges map[string]int64) {
 				l.what, l.format(l.used), l.format(l.limit), l.effect))
 		}
 	}
-}
-
-// getLocal sends a GET request to a local socket.
-func getLocal(ctx context.Context, socket, path string) (*http.Response, error) {
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://localhost"+path, nil)
-	if err != nil {
-		return nil, err
-	}
-	transport := &http.Transport{DisableKeepAlives: true, DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
-		return new(net.Dialer).DialContext(ctx, "unix", socket)
-	}}
-	return transport.RoundTrip(request)
-}
-
-// readGauges returns the unlabeled gauges of the member at a local socket.
-func readGauges(ctx context.Context, socket string) (map[string]int64, error) {
-	response, err := getLocal(ctx, socket, "/metrics")
-	if err != nil {
-		return nil, err
-	}
-	defer response.Body.Close()
-	if response.StatusCode != http.StatusOK {
-		return nil, fmt.Errorf("GET /metrics: %s", response.Status)
-	}
-	parser := expfmt.NewTextParser(model.UTF8Validation)
-	families, err := parser.TextToMetricFamilies(io.LimitReader(response.Body, maxMetricsBytes))
-	gauges := map[string]int64{}
-	for name, family := range families {
-		if all := family.GetMetric(); len(all) == 1 {
-			gauges[name] = int64(all[0].GetGauge().GetValue())
-		}
-	}
-	return gauges, err
 }
 
 // PlaintextURLs returns the listen URLs that need allow-insecure-listen while authentication is

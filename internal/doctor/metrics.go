@@ -82,7 +82,7 @@ func (c *Client) HasBuiltinCA(ctx context.Context) bool {
 }
 
 func readMetrics(page io.Reader) (*metrics, error) {
-	samples, err := parseSamples(io.LimitReader(page, maxResponseBytes))
+	samples, err := parseSamples(page)
 	if err != nil {
 		return nil, fmt.Errorf("parse the metrics: %w", err)
 	}
@@ -137,7 +137,7 @@ type sample struct {
 // parseSamples reads a page in the Prometheus text format. The samples of one metric keep their order.
 func parseSamples(page io.Reader) ([]sample, error) {
 	parser := expfmt.NewTextParser(model.UTF8Validation)
-	families, err := parser.TextToMetricFamilies(page)
+	families, err := parser.TextToMetricFamilies(io.LimitReader(page, maxResponseBytes))
 	var samples []sample
 	for _, name := range slices.Sorted(maps.Keys(families)) {
 		for _, m := range families[name].GetMetric() {
@@ -149,6 +149,18 @@ func parseSamples(page io.Reader) ([]sample, error) {
 		}
 	}
 	return samples, err
+}
+
+// ReadGauges returns the samples without labels on a page of metrics, rounded toward zero.
+func ReadGauges(page io.Reader) (map[string]int64, error) {
+	samples, err := parseSamples(page)
+	gauges := map[string]int64{}
+	for _, s := range samples {
+		if len(s.labels) == 0 {
+			gauges[s.name] = int64(s.value)
+		}
+	}
+	return gauges, err
 }
 
 // timeOf converts a metric value in Unix seconds to a time. It returns the zero time for 0.

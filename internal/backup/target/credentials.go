@@ -29,6 +29,7 @@ import (
 	"github.com/minio/minio-go/v7/pkg/credentials"
 
 	"kvd/internal/base/bounded"
+	"kvd/internal/base/textfile"
 )
 
 // The sources of short-lived credentials. These are the values of the URL's "credentials" parameter.
@@ -151,17 +152,14 @@ func (p *provider) RetrieveWithCredContext(*credentials.CredContext) (credential
 // IsExpired implements credentials.Provider. It returns true, so that minio-go keeps no copy.
 func (p *provider) IsExpired() bool { return true }
 
-// fetch queries the named source, and no other. The SDK's default chain would try them all.
+// fetch queries the named source, and no other. The SDK's default chain would try them all, and
+// config.NewEnvConfig would reject settings that are meant for other programs.
 func (p *provider) fetch(ctx context.Context) (keys aws.Credentials, err error) {
 	defer func() {
 		if recover() != nil { // endpointcreds dereferences the response "null"
 			err = sourceError("the response is malformed")
 		}
 	}()
-	env, err := config.NewEnvConfig()
-	if err != nil {
-		return keys, err
-	}
 	client := &http.Client{
 		Transport: p.transport, Timeout: 5 * time.Second,
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }, // it would forward a token
@@ -172,14 +170,14 @@ func (p *provider) fetch(ctx context.Context) (keys aws.Credentials, err error) 
 	case webIdentity:
 		token, err = readToken("AWS_WEB_IDENTITY_TOKEN_FILE")
 		service := sts.New(sts.Options{BaseEndpoint: &p.sts, HTTPClient: client, Region: defaultRegion}) // any region will do
-		source = stscreds.NewWebIdentityRoleProvider(service, env.RoleARN, identityToken(token),
-			func(o *stscreds.WebIdentityRoleOptions) { o.RoleSessionName = env.RoleSessionName })
+		source = stscreds.NewWebIdentityRoleProvider(service, os.Getenv("AWS_ROLE_ARN"), identityToken(token),
+			func(o *stscreds.WebIdentityRoleOptions) { o.RoleSessionName = os.Getenv("AWS_ROLE_SESSION_NAME") })
 	case instanceRole:
 		source, err = instanceSource(client)
 	case containerRole:
-		source, token, err = containerSource(client, &env)
+		source, token, err = containerSource(client)
 	default:
-		return storedKeys(ctx, &env)
+		return storedKeys(ctx)
 	}
 	if err != nil {
 		return keys, errors.New(err.Error()) // a missing file is not a missing object
@@ -226,17 +224,18 @@ func instanceSource(client *http.Client) (aws.CredentialsProvider, error) {
 }
 
 // containerSource uses the agent of ECS or of EKS Pod Identity. The SDK checks its host only in the default chain.
-func containerSource(client *http.Client, env *config.EnvConfig) (_ aws.CredentialsProvider, token string, err error) {
-	if path := env.ContainerCredentialsRelativePath; path != "" {
-		env.ContainerCredentialsEndpoint = "http://169.254.170.2/" + strings.TrimPrefix(path, "/")
+func containerSource(client *http.Client) (_ aws.CredentialsProvider, token string, err error) {
+	endpoint := os.Getenv("AWS_CONTAINER_CREDENTIALS_FULL_URI")
+	if path := os.Getenv("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI"); path != "" {
+		endpoint = "http://169.254.170.2/" + strings.TrimPrefix(path, "/")
 	}
 	local := []string{"localhost", "169.254.170.2", "169.254.170.23", "fd00:ec2::23"}
-	u, err := url.Parse(env.ContainerCredentialsEndpoint)
+	u, err := url.Parse(endpoint)
 	if err != nil || u.Scheme != "https" && !slices.Contains(local, u.Hostname()) && !net.ParseIP(u.Hostname()).IsLoopback() {
 		return nil, "", errors.New("set AWS_CONTAINER_CREDENTIALS_RELATIVE_URI, or set AWS_CONTAINER_CREDENTIALS_FULL_URI " +
 			"to a URI that uses https, a loopback address or the agent of ECS or EKS")
 	}
-	token = env.ContainerAuthorizationToken
+	token = os.Getenv("AWS_CONTAINER_AUTHORIZATION_TOKEN")
 	if os.Getenv("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE") != "" {
 		token, err = readToken("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")
 	}
@@ -247,13 +246,18 @@ func containerSource(client *http.Client, env *config.EnvConfig) (_ aws.Credenti
 }
 
 // storedKeys returns the keys in the environment variables, or else the keys of the profile.
-func storedKeys(ctx context.Context, env *config.EnvConfig) (keys aws.Credentials, err error) {
-	if env.Credentials.HasKeys() {
-		return env.Credentials, nil
+func storedKeys(ctx context.Context) (keys aws.Credentials, err error) {
+	if env, _ := new(credentials.EnvAWS).RetrieveWithCredContext(nil); !env.SignerType.IsAnonymous() { // it cannot fail
+		return aws.Credentials{AccessKeyID: env.AccessKeyID, SecretAccessKey: env.SecretAccessKey, SessionToken: env.SessionToken}, nil
 	}
-	name := cmp.Or(env.SharedConfigProfile, config.DefaultSharedConfigProfile)
-	keysFile := cmp.Or(env.SharedCredentialsFile, config.DefaultSharedCredentialsFilename())
-	configFile := cmp.Or(env.SharedConfigFile, config.DefaultSharedConfigFilename())
+	name := cmp.Or(os.Getenv("AWS_PROFILE"), os.Getenv("AWS_DEFAULT_PROFILE"), config.DefaultSharedConfigProfile)
+	keysFile := cmp.Or(os.Getenv("AWS_SHARED_CREDENTIALS_FILE"), config.DefaultSharedCredentialsFilename())
+	configFile := cmp.Or(os.Getenv("AWS_CONFIG_FILE"), config.DefaultSharedConfigFilename())
+	for _, file := range []string{keysFile, configFile} { // The SDK would skip the first profile, and use the other file's keys.
+		if text, _ := bounded.ReadFile(file); len(textfile.Transcode(text)) != len(text) {
+			return keys, fmt.Errorf("%s starts with a byte order mark; save it as UTF-8 without one", file)
+		}
+	}
 	where := fmt.Sprintf("profile %s in %s and %s", name, keysFile, configFile)
 	profile, err := config.LoadSharedConfigProfile(ctx, name, func(o *config.LoadSharedConfigOptions) {
 		o.CredentialsFiles = []string{keysFile}
@@ -264,9 +268,11 @@ func storedKeys(ctx context.Context, env *config.EnvConfig) (keys aws.Credential
 		return keys, fmt.Errorf("%s: %s", where, strings.Join(strings.Fields(err.Error()), " "))
 	case profile.Credentials.HasKeys():
 		return profile.Credentials, nil
+	case profile.RoleARN != "" && profile.CredentialProcess == "":
+		return keys, fmt.Errorf("%s has role_arn, which is not supported; use a profile with only keys or credential_process", where)
 	case profile.CredentialProcess == "":
 		return keys, fmt.Errorf("there are no credentials for the bucket (%s has no keys or credential_process, "+
-			"or its file is missing, is unreadable or starts with a byte order mark): set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, "+
+			"or its file is missing or unreadable): set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, "+
 			"or set AWS_SHARED_CREDENTIALS_FILE to a file that contains them, such as a systemd credential; "+
 			"or add credentials=%s, %s or %s to the URL", where, webIdentity, instanceRole, containerRole)
 	}

@@ -15,7 +15,6 @@ import (
 	"time"
 
 	"github.com/aws/aws-sdk-go-v2/aws/retry"
-	"github.com/aws/aws-sdk-go-v2/config"
 
 	"kvd/internal/testkit"
 )
@@ -229,7 +228,9 @@ func TestContainerAgentNeedsTLSUnlessItIsLocal(t *testing.T) {
 		"http://127.0.0.1/hush%":     "uses https",
 	} {
 		t.Setenv("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", "")
-		_, _, err := containerSource(nil, &config.EnvConfig{ContainerCredentialsEndpoint: uri})
+		t.Setenv("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "")
+		t.Setenv("AWS_CONTAINER_CREDENTIALS_FULL_URI", uri)
+		_, _, err := containerSource(nil)
 		if text := fmt.Sprint(err); !strings.Contains(text, want) || strings.Contains(text, "hush") {
 			t.Errorf("%s: %v, want %s", uri, err, want)
 		}

@@ -145,7 +145,8 @@ func TestSharedFileWorksOrTheErrorNamesTheCause(t *testing.T) {
 		{"UTF-16", "\xff\xfe" + strings.Join(strings.Split(clean, ""), "\x00") + "\x00", "byte order mark"},
 		{"one key", "[default]\naws_secret_access_key = hush\n", "partial credentials"},
 		{"invalid setting", clean + "max_attempts = many\n", "max_attempts"},
-		{"role", "[default]\nrole_arn = role\ncredential_source = Environment\n", "no keys or credential_process"},
+		{"role", "[default]\nrole_arn = role\ncredential_source = Environment\n", "role_arn"},
+		{"role with keys", clean + "role_arn = role\nsource_profile = default\n", "role_arn"},
 	} {
 		for _, variable := range []string{"AWS_SHARED_CREDENTIALS_FILE", "AWS_CONFIG_FILE"} {
 			p := storedProvider(t)
@@ -162,6 +163,24 @@ func TestSharedFileWorksOrTheErrorNamesTheCause(t *testing.T) {
 				t.Errorf("%s: %q", c.name, text)
 			}
 		}
+	}
+}
+
+func TestAByteOrderMarkDoesNotSelectTheKeysOfTheOtherFile(t *testing.T) {
+	p := storedProvider(t)
+	writeShared(t, "AWS_SHARED_CREDENTIALS_FILE", "\ufeff[default]\naws_access_key_id = wanted\naws_secret_access_key = hush\n")
+	writeShared(t, "AWS_CONFIG_FILE", "[default]\naws_access_key_id = other\naws_secret_access_key = hush\n")
+	testkit.Contains(t, fmt.Sprint(p.refresh(t.Context())), "byte order mark")
+}
+
+func TestVariablesForOtherProgramsAreIgnored(t *testing.T) {
+	p := storedProvider(t)
+	t.Setenv("AWS_ACCESS_KEY_ID", "key")
+	t.Setenv("AWS_SECRET_ACCESS_KEY", "secret")
+	t.Setenv("AWS_RETRY_MODE", "legacy")
+	t.Setenv("AWS_MAX_ATTEMPTS", "many")
+	if got := accessKey(t, p); got != "key" {
+		t.Errorf("the access key is %q", got)
 	}
 }
 

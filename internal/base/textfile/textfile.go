@@ -22,8 +22,9 @@ func newDecoder() transform.Transformer {
 // Windows, if a byte order mark identifies it.
 func Decode(data []byte) ([]byte, error) {
 	text, _, err := transform.Bytes(newDecoder(), data)
-	if err != nil {
-		return nil, fmt.Errorf("line %d is not valid UTF-8 text; save the file as UTF-8", bytes.Count(text, []byte("\n"))+1)
+	if text, _, hasNUL := bytes.Cut(text, []byte{0}); err != nil || hasNUL { // NUL is a sign of UTF-16 without a mark.
+		line := bytes.Count(text, []byte("\n")) + 1
+		return nil, fmt.Errorf("line %d is not valid UTF-8 text; save the file as UTF-8, not as UTF-16 or Latin-1", line)
 	}
 	return text, nil
 }

@@ -27,7 +27,7 @@ func TestSavedFormsDecodeAlike(t *testing.T) {
 
 func TestDecodeNamesTheInvalidLine(t *testing.T) {
 	for _, before := range []int{0, 2, 5000} {
-		for _, invalid := range []string{"\xe4", "\xe4 and\nmore\n"} {
+		for _, invalid := range []string{"\xe4", "\xe4 and\nmore\n", "a\x00=\x00\n\x00"} {
 			_, err := Decode([]byte(strings.Repeat("valid\n", before) + invalid))
 			testkit.Contains(t, fmt.Sprint(err), fmt.Sprintf("line %d is not valid UTF-8", before+1))
 		}

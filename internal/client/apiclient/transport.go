@@ -1,27 +1,23 @@
 package apiclient
 
 import (
-	"bufio"
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
 	"fmt"
-	"io"
 	"net"
 	"net/http"
 	"net/url"
-	"strconv"
 	"strings"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
+	"kvd/internal/doctor"
 	"kvd/internal/transport/localhost"
 )
-
-// maxMetricsBytes limits how much of /metrics is read.
-const maxMetricsBytes = 16 << 20
 
 // Transport connects to the endpoints of one cluster.
 type Transport struct {
@@ -125,24 +121,26 @@ func (t Transport) Do(endpoint string, req *http.Request) (*http.Response, error
 	return client.Do(req)
 }
 
-// ResidentBytes returns the resident memory of the server at the first endpoint, as reported by its
-// metrics.
-func (t Transport) ResidentBytes() (float64, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
-	defer cancel()
-	resp, err := t.Get(ctx, t.Spec.Endpoints[0], "/metrics")
+// Gauges returns the metrics of an endpoint that have no labels.
+func (t Transport) Gauges(ctx context.Context, endpoint string) (map[string]int64, error) {
+	resp, err := t.Get(ctx, endpoint, "/metrics")
 	if err != nil {
-		return 0, err
+		return nil, err
 	}
 	defer resp.Body.Close()
 	if resp.StatusCode != http.StatusOK {
-		return 0, fmt.Errorf("%s: %s", httpURL(t.Spec.Endpoints[0], "/metrics"), resp.Status)
+		return nil, fmt.Errorf("%s: %s", httpURL(endpoint, "/metrics"), resp.Status)
 	}
-	lines := bufio.NewScanner(io.LimitReader(resp.Body, maxMetricsBytes))
-	for lines.Scan() {
-		if value, ok := strings.CutPrefix(lines.Text(), "process_resident_memory_bytes "); ok {
-			return strconv.ParseFloat(strings.TrimSpace(value), 64)
-		}
+	return doctor.ReadGauges(resp.Body)
+}
+
+// ResidentBytes returns the resident memory of the server at the first endpoint.
+func (t Transport) ResidentBytes() (float64, error) {
+	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
+	defer cancel()
+	gauges, err := t.Gauges(ctx, t.Spec.Endpoints[0])
+	if resident, ok := gauges["process_resident_memory_bytes"]; ok {
+		return float64(resident), nil
 	}
-	return 0, errors.Join(lines.Err(), errors.New("the server does not export this metric"))
+	return 0, cmp.Or(err, errors.New("the server does not export this metric"))
 }

@@ -24,11 +24,11 @@ const (
 // command that created the token, or a file in which the token is quoted or assigned to a variable.
 // The argument "from" names the input in error messages.
 func FindToken(in io.Reader, from string) (pki.Token, error) {
-	text, err := io.ReadAll(io.LimitReader(textfile.NewReader(in), maxTokenTextBytes))
+	text, err := io.ReadAll(io.LimitReader(in, maxTokenTextBytes))
 	if err != nil {
 		return pki.Token{}, fmt.Errorf("read the token from %s: %w", from, err)
 	}
-	for word := range strings.FieldsFuncSeq(string(text), separatesTokens) {
+	for word := range strings.FieldsFuncSeq(string(textfile.Transcode(text)), separatesTokens) {
 		if strings.HasPrefix(word, "kvd1-") {
 			return pki.ParseToken(word)
 		}

@@ -113,17 +113,11 @@ func (s *Server) revoke(r *http.Request, ca *pki.CA) (any, error) {
 	defer cancel()
 	fleet := s.Fleet()
 	pending := namesOf(fleet.AwaitRevocations(ctx, ca, s.Cluster.Known().Members()))
-	var response []revocation
+	var response []adminclient.Revocation
 	for _, e := range found {
-		response = append(response, revocation{e, pending})
+		response = append(response, adminclient.Revocation{Entry: e, Pending: pending})
 	}
 	return response, nil
-}
-
-// revocation describes a revoked certificate.
-type revocation struct {
-	adminclient.Entry
-	Pending []string `json:"pending,omitempty"` // the members that may still accept it
 }
 
 // parentCA returns the signing request for a parent CA, and the signed certificate if there is one.
