@@ -296,7 +296,7 @@ func (s *site) waitBackup() {
 	s.hosts[0].t.Helper()
 	one := s.hosts[0]
 	revision := one.run(`kvctl get app/ -w fields | sed -n 's/^"Revision" : //p'`)
-	one.waitFor("kvd restore file://"+s.backupDir+" --preview", "revision:      "+revision+"\n")
+	one.waitFor("kvd restore file://"+s.backupDir+" --preview", "revision:  "+revision+"\n")
 }
 
 func (s *site) deleteAndRestoreKeys() {

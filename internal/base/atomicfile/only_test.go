@@ -23,6 +23,7 @@ var directCallers = map[string]string{
 	"store/defragment.go":      "it swaps a database that is open, between the rename and the sync",
 	"replica/install.go":       "a received snapshot is verified before it is known whether it gets a name",
 	"keys/file.go":             "its spool file is unlinked at once, and replaces nothing",
+	"restore/reader.go":        "its scratch files are unlinked at once, and replace nothing",
 	"target/directory.go":      "an object of a backup must never replace another one",
 }
 
