@@ -59,7 +59,6 @@ func TestDefragmentationBlocksNoWriteOrFlush(t *testing.T) {
 	_, err := r.Propose(ctx, &state.Request{Compaction: &pb.CompactionRequest{Revision: last - 10, Physical: true}}, nil)
 	testkit.Must(t, err)
 	testkit.Must(t, r.Flush(ctx))
-	testkit.Must(t, r.Pulse(ctx))
 	image := testkit.Value(r.Copy(ctx))(t)
 	if image.Value(store.Key, mvcc.Revision{Main: last}.AppendRowKey(nil)) == nil {
 		t.Error("a copy lacks what was put meanwhile")

@@ -498,26 +498,6 @@ func TestLeaderWithAHangingDiskIsReplaced(t *testing.T) {
 	})
 }
 
-// A member that cannot write must not feed the watchdog.
-func TestPulseWaitsForAHungWAL(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		c := startStallable(t, 3)
-		members := c.members
-		leader, _ := leaderOf(t, members)
-		leader.mustPut("before", "v")
-		c.wal[1].Store(true)
-		go leader.put("during", "v")
-		testkit.Eventually(t, "the WAL hangs", func() bool { return members[0].Status().Condition.WAL.Hung > 0 })
-		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-		defer cancel()
-		if err := members[0].Pulse(ctx); !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("pulse: %v", err)
-		}
-		c.wal[1].Store(false)
-		testkit.Must(t, members[0].Pulse(t.Context()))
-	})
-}
-
 // Every tick of a leader on a starved CPU is late.
 func TestLeasesExpireAtALeaderWhoseTicksAreAllLate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -779,17 +759,4 @@ func TestImpairedWALIsAnOutlierOnlyIfPeersAreFaster(t *testing.T) {
 			t.Errorf("%s: got %+v", name, got)
 		}
 	}
-}
-
-func TestPulseFailsIfTheLoopTakesNoCalls(t *testing.T) {
-	inFakeTime(t, newTestMember(t), func(t *testing.T, r *runningMember) {
-		stuck := make(chan struct{})
-		defer close(stuck)
-		for r.inbox.queueCall(func(*loop) { <-stuck }) == nil {
-			synctest.Wait()
-		}
-		if err := r.Pulse(t.Context()); !errors.Is(err, ErrTooManyRequests) {
-			t.Errorf("got %v, want ErrTooManyRequests", err)
-		}
-	})
 }

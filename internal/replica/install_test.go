@@ -2,7 +2,6 @@ package replica
 
 import (
 	"bytes"
-	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -10,10 +9,8 @@ import (
 	"runtime"
 	"slices"
 	"sync/atomic"
-	"syscall"
 	"testing"
 	"testing/synctest"
-	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/membershippb"
@@ -235,67 +232,6 @@ func TestDatabaseOfEtcd35AheadOfItsMessageNeedsUnchangedVoters(t *testing.T) {
 			})
 		})
 	}
-}
-
-func TestPulseDetectsAStuckApplierAfterASnapshot(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		board, _, members := startCluster(t, 3, func(h *testMember) { h.options.CatchupEntries = 10 })
-		leader, late := leaderOf(t, members)
-		board.isolate(late.Status().Member, true)
-		for i := range 300 {
-			leader.mustPut(fmt.Sprintf("k%03d", i), "v")
-		}
-		board.isolate(late.Status().Member, false)
-		testkit.Eventually(t, "the snapshot is installed", func() bool {
-			_, ok := late.get("k299")
-			return ok
-		})
-		stuck := make(chan struct{})
-		defer close(stuck)
-		late.applier.queue.put(applyTask{pulse: func() { <-stuck }})
-		synctest.Wait()
-		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-		defer cancel()
-		if late.Pulse(ctx) == nil {
-			t.Error("the liveness check passed")
-		}
-	})
-}
-
-func TestPulseBehindASlowInstallationSucceeds(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		board, _, lost := fallBehind(t)
-		begin, end := make(chan struct{}), make(chan struct{})
-		defer close(end)
-		lost.onLoad = func() { <-end }
-		back := lost.start(t)
-		back.applier.queue.put(applyTask{pulse: func() { <-begin }})
-		synctest.Wait()
-		board.connect(lost.self, back.Replica)
-		testkit.Eventually(t, "raft has the snapshot", func() bool { return back.Status().Commit > 300 })
-		time.AfterFunc(shortElection, func() { close(begin) })
-		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-		defer cancel()
-		testkit.Must(t, back.Pulse(ctx))
-	})
-}
-
-func TestPulseDetectsAHungDiskDuringAnInstallation(t *testing.T) {
-	h := newTestMember(t)
-	r := h.start(t)
-	r.mustPut("k", "v")
-	r.installing.Store(true)
-	probe := filepath.Join(h.snapDir(), probeName)
-	testkit.Must(t, syscall.Mkfifo(probe, 0o600)) // Opening it blocks until it has a reader.
-	pulsed := make(chan error)
-	go func() { pulsed <- r.Pulse(t.Context()) }()
-	select {
-	case err := <-pulsed:
-		t.Fatalf("the liveness check returned %v", err)
-	case <-time.After(100 * time.Millisecond):
-	}
-	testkit.Value(os.ReadFile(probe))(t)
-	testkit.Must(t, <-pulsed)
 }
 
 // Readers retry without a delay, so an invalid view must not be returned twice.

@@ -336,9 +336,6 @@ func TestStoppedReplicaRejectsRequests(t *testing.T) {
 	if err := r.Flush(t.Context()); !errors.Is(err, ErrStopped) {
 		t.Errorf("flush: %v", err)
 	}
-	if err := r.Pulse(t.Context()); !errors.Is(err, ErrStopped) {
-		t.Errorf("pulse: %v", err)
-	}
 }
 
 func TestConcurrentProposalsGetTheirOwnReplies(t *testing.T) {
@@ -434,11 +431,6 @@ func TestCopyIncludesAcknowledgedWrites(t *testing.T) {
 	}
 	testkit.Must(t, r.Defragment(t.Context()))
 	r.mustPut("l", "v")
-}
-
-func TestPulseReturnsOnHealthyReplica(t *testing.T) {
-	r := newTestMember(t).start(t)
-	testkit.Must(t, r.Pulse(t.Context()))
 }
 
 func TestPendingDoesNotCountCommittedRowsTwice(t *testing.T) {

@@ -23,7 +23,7 @@ func TestNoRoundIsMissed(t *testing.T) {
 					t.Error(err)
 					return
 				}
-				if err := r.Pulse(t.Context()); err != nil {
+				if _, err := r.Leases(t.Context()); err != nil {
 					t.Error(err)
 				}
 				if a := l.wait(t); a.err != nil {

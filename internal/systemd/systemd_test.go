@@ -1,6 +1,7 @@
 package systemd
 
 import (
+	"context"
 	"net"
 	"os"
 	"os/exec"
@@ -8,6 +9,7 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"kvd/internal/testkit"
@@ -45,7 +47,6 @@ func TestNotifierMessages(t *testing.T) {
 		{func() error { return n.Status("one\nREADY=1") }, "STATUS=one READY=1"},
 		{func() error { return n.Stopping("handing over") }, "STOPPING=1\nSTATUS=handing over"},
 		{func() error { return n.ExtendTimeout(1500 * time.Millisecond) }, "EXTEND_TIMEOUT_USEC=1500000"},
-		{n.Alive, "WATCHDOG=1"},
 	} {
 		testkit.Must(t, c.send())
 		if got := receive(t, conn); got != c.want {
@@ -75,9 +76,7 @@ func TestWithoutSystemd(t *testing.T) {
 	if err := NewNotifier().Ready("x"); err != nil {
 		t.Error(err)
 	}
-	if interval, err := Watchdog(); interval != 0 || err != nil {
-		t.Errorf("watchdog %v, %v", interval, err)
-	}
+	NewNotifier().FeedWatchdog(t.Context()) // It returns at once.
 	if sockets, err := Inherit(); len(sockets) != 0 || err != nil {
 		t.Errorf("sockets %v, %v", sockets, err)
 	}
@@ -93,19 +92,20 @@ func TestNotifierWithoutListenerFails(t *testing.T) {
 	}
 }
 
-func TestWatchdogInterval(t *testing.T) {
+func TestWatchdogIsFedThreeTimesPerInterval(t *testing.T) {
+	conn, path := listenDatagrams(t)
+	t.Setenv("NOTIFY_SOCKET", path)
 	t.Setenv("WATCHDOG_USEC", "30000000")
-	t.Setenv("WATCHDOG_PID", strconv.Itoa(os.Getpid()))
-	if interval, err := Watchdog(); interval != 30*time.Second || err != nil {
-		t.Errorf("%v, %v", interval, err)
-	}
-	t.Setenv("WATCHDOG_PID", "1")
-	if interval, err := Watchdog(); interval != 0 || err != nil {
-		t.Errorf("another process's: %v, %v", interval, err)
-	}
-	t.Setenv("WATCHDOG_USEC", "soon")
-	if _, err := Watchdog(); err == nil {
-		t.Error("no error for a bad interval")
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithTimeout(t.Context(), 35*time.Second)
+		defer cancel()
+		NewNotifier().FeedWatchdog(ctx)
+	})
+	testkit.Must(t, NewNotifier().Status("end"))
+	for _, want := range []string{"WATCHDOG=1", "WATCHDOG=1", "WATCHDOG=1", "STATUS=end"} {
+		if got := receive(t, conn); got != want {
+			t.Fatalf("got %q, want %q", got, want)
+		}
 	}
 }
 

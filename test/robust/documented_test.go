@@ -104,7 +104,7 @@ func TestDiskFaultsDifferAsDocumented(t *testing.T) {
 	t.Parallel()
 	write := &pb.PutRequest{Key: []byte("k")}
 	checkDocumented(t, []documented{
-		{"health with a hung WAL", "SERVING 200 200", "NOT_SERVING 503 503", func(t *testing.T, bin oracle.Binary) (got string) {
+		{"health with a hung WAL", "SERVING 200 200", "NOT_SERVING 503 200", func(t *testing.T, bin oracle.Binary) (got string) {
 			c, filter := slowSyncs(t, bin, 1)
 			conn := c.Dial(0)
 			filter.slow(".wal", time.Hour)
@@ -114,7 +114,7 @@ func TestDiskFaultsDifferAsDocumented(t *testing.T) {
 				ready, _, _ := c.Members[0].Get(t.Context(), "/readyz?exclude=linearizable_read")
 				healthy, _, _ := c.Members[0].Get(t.Context(), "/health?serializable=true")
 				got = fmt.Sprint(health.Status, " ", ready, " ", healthy)
-				return health.Status != healthpb.HealthCheckResponse_SERVING && ready != http.StatusOK && healthy != http.StatusOK
+				return health.Status != healthpb.HealthCheckResponse_SERVING && ready != http.StatusOK
 			})
 			return got
 		}},

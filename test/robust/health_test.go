@@ -75,7 +75,7 @@ func (c *cluster) awaitKvctl(at int, args, text string) (output string) {
 // notifications records what a member sends to systemd.
 type notifications struct {
 	path   string
-	fed    atomic.Int64 // when the watchdog was last fed, in Unix nanoseconds
+	fed    atomic.Int64 // how often the watchdog was fed
 	status atomic.Value // the last status line
 }
 
@@ -95,14 +95,14 @@ func listenForNotifications(t *testing.T) *notifications {
 			if _, line, found := strings.Cut(string(buffer[:size]), "STATUS="); found {
 				n.status.Store(line)
 			} else if string(buffer[:size]) == "WATCHDOG=1" {
-				n.fed.Store(time.Now().UnixNano())
+				n.fed.Add(1)
 			}
 		}
 	})
 	return n
 }
 
-func TestASingleMemberWithAHungDiskReportsItEverywhere(t *testing.T) {
+func TestASingleMemberWithAHungDiskReportsItAndStaysAlive(t *testing.T) {
 	t.Parallel()
 	const watchdog = 3 * time.Second
 	dir, _ := loopDisk(t)
@@ -112,24 +112,23 @@ func TestASingleMemberWithAHungDiskReportsItEverywhere(t *testing.T) {
 		o.Env = []string{"NOTIFY_SOCKET=" + systemd.path, fmt.Sprint("WATCHDOG_USEC=", watchdog.Microseconds())}
 	}})
 	m := c.Members[0]
-	fed := func() bool { return time.Since(time.Unix(0, systemd.fed.Load())) < watchdog }
-	testkit.Eventually(t, "the watchdog is fed", fed)
 
 	thaw := freezeFileSystem(t, dir)
 	c.awaitKvctl(0, "status", "NO QUORUM: 0 of 1 voter can write") // its request is the write that hangs
 	awaitPage(t, m, "/readyz", http.StatusServiceUnavailable, "[-]disk_hung failed: a write to the WAL has been hanging")
-	awaitPage(t, m, "/health?serializable=true", http.StatusServiceUnavailable, "wal-hung")
+	awaitPage(t, m, "/health", http.StatusServiceUnavailable, "wal-hung")
+	awaitPage(t, m, "/health?serializable=true", http.StatusOK, `"health":"true"`)
 	awaitPage(t, m, "/livez", http.StatusOK, "ok")
 	awaitPage(t, m, "/metrics", http.StatusOK, `kvd_symptom{kind="wal-hung"} 1`)
 	if out := c.awaitKvctl(0, "doctor", "\n1 problem, "); !strings.HasPrefix(out, "problem  disks        m1: a write to the WAL") {
 		t.Errorf("the disk is not the first finding:\n%s", out)
 	}
 	testkit.Eventually(t, "the status line shows it", func() bool { return strings.HasPrefix(systemd.status.Load().(string), "CANNOT WRITE: ") })
-	testkit.Eventually(t, "the watchdog is no longer fed", func() bool { return !fed() })
+	fed := systemd.fed.Load()
+	testkit.Eventually(t, "the watchdog is still fed", func() bool { return systemd.fed.Load() > fed+1 })
 
 	thaw()
 	awaitPage(t, m, "/readyz", http.StatusOK, "ok")
-	testkit.Eventually(t, "the watchdog is fed again", fed)
 }
 
 func TestSlowLeaderStaysUntilTheOperatorFollowsTheDoctor(t *testing.T) {

@@ -65,7 +65,7 @@ func TestThePackageFromInstallationToPurge(t *testing.T) {
 	h.step("it has the limits, and the walls, of its unit", h.checkSandbox)
 	h.step("it reloads, but no faulty configuration", h.checkReload)
 	h.step("the journal has fields and explains", h.checkJournal)
-	h.step("a process that hangs is killed and started again", h.checkWatchdog)
+	h.step("an operator's watchdog restarts a stopped process", h.checkWatchdog)
 	h.step("a process that crashes is started again", h.checkCrashRestart)
 	h.step("a stop has its lines, too", h.checkStop)
 	h.step("a faulty configuration is refused once", h.checkBadConfig)
@@ -124,7 +124,7 @@ func (h *host) checkLocalUsers() {
 func (h *host) checkSandbox() {
 	pid := h.property("kvd", "MainPID")
 	// What the kernel makes of the limits depends on what the container may do.
-	h.expect("systemctl show kvd", "LimitNOFILE=65536\n", "OOMScoreAdjust=-500\n", "Type=notify\n", "TimeoutStartUSec=infinity\n", "TimeoutStopUSec=1min 30s\n", "WatchdogUSec=30s\n", "Restart=on-failure\n",
+	h.expect("systemctl show kvd", "LimitNOFILE=65536\n", "OOMScoreAdjust=-500\n", "Type=notify\n", "TimeoutStartUSec=infinity\n", "TimeoutStopUSec=1min 30s\n", "WatchdogUSec=0\n", "Restart=on-failure\n",
 		"RestartPreventExitStatus=65 78\n", "StateDirectoryMode=0700\n", "NoNewPrivileges=yes\n", "ProtectSystem=strict\n")
 	h.expect("grep -E '^(Cap|NoNewPrivs|Seccomp:)' /proc/"+pid+"/status", "CapEff:\t0000000000000000", "CapBnd:\t0000000000000000", "NoNewPrivs:\t1", "Seccomp:\t2")
 	// The queue of connections is as long as the kernel allows: kvd could read how long.

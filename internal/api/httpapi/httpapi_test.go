@@ -199,11 +199,11 @@ func TestHealthFailsOnlyForSymptomsOfAMemberThatDoesNotServe(t *testing.T) {
 				expect(query, "", kind)
 			}
 		}
-		expect(query, symptom.WALHung, symptom.WALHung)
-		expect(query, symptom.DatabaseHung, symptom.DatabaseHung, symptom.ApplyStalled)
 	}
+	expect("", symptom.WALHung, symptom.WALHung)
+	expect("", symptom.DatabaseHung, symptom.DatabaseHung, symptom.ApplyStalled)
 	expect("", symptom.ApplyStalled, symptom.ApplyStalled)
-	expect("?serializable=true", "", symptom.ApplyStalled)
+	expect("?serializable=true", "", symptom.WALHung, symptom.DatabaseHung, symptom.ApplyStalled)
 	expect("?exclude=disk_hung&exclude=raft_progress", "", symptom.WALHung, symptom.DatabaseHung, symptom.ApplyStalled)
 }
 

@@ -155,8 +155,6 @@ func (m *meter) probeCluster() {
 			switch {
 			case op.IsPut() && m.mayBeForwardedEarly(began, err):
 				m.lose(plan.ForwardedEarly, nil, err)
-			case op.IsPut() && m.wasKilledWaiting(began, err):
-				m.lose(plan.KilledWaiting, nil, err)
 			case err != nil:
 				m.lose(loss, nil, err)
 			case op.IsGet() && response.Get().Header.Revision < least:
@@ -178,14 +176,6 @@ func (m *meter) mayBeForwardedEarly(began time.Duration, err error) bool {
 	timedOut := err != nil && strings.HasPrefix(err.Error(), rpctypes.ErrTimeout.Error()) // A cause may follow.
 	return timedOut && slices.ContainsFunc(m.hosts, func(h *host) bool {
 		return began < h.followedEarlyAt && m.now()-h.followedEarlyAt <= serverTimeout
-	})
-}
-
-// wasKilledWaiting reports whether a write has lost its connection just as the watchdog killed a member without a leader.
-func (m *meter) wasKilledWaiting(began time.Duration, err error) bool {
-	lostConnection := err != nil && strings.Contains(err.Error(), "error reading from server")
-	return lostConnection && slices.ContainsFunc(m.hosts, func(h *host) bool {
-		return began < h.killedLeaderlessAt && m.now()-h.killedLeaderlessAt < time.Second
 	})
 }
 

@@ -57,8 +57,6 @@ type comparisonFacts struct {
 	reconnectedAt map[string]time.Duration
 	// followedEarlyAt is when the member last found a leader while their streams were being replaced, or zero.
 	followedEarlyAt time.Duration
-	// killedLeaderlessAt is when the watchdog last killed the member while it had a hung WAL and no leader, or zero.
-	killedLeaderlessAt time.Duration
 }
 
 // A host is a machine with kvd installed, and what the simulation knows about it.

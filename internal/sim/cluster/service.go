@@ -17,9 +17,8 @@ import (
 
 // The settings of systemd/kvd.service.
 const (
-	restartDelay    = 5 * time.Second
-	stopTimeout     = 90 * time.Second
-	watchdogTimeout = 30 * time.Second
+	restartDelay = 5 * time.Second
+	stopTimeout  = 90 * time.Second
 
 	notifySocket  = "/run/systemd/notify"
 	restartSocket = "/run/kvd-restart.sock"
@@ -37,7 +36,6 @@ type service struct {
 	restarting bool // the process has failed, and will be started again
 	startedAt  time.Duration
 	readyAt    time.Duration
-	lastAlive  time.Duration // of the latest watchdog notification
 	// commandStoppedAt is when a command of kvd last ran "systemctl stop".
 	commandStoppedAt time.Duration
 }
@@ -85,7 +83,6 @@ func (s *service) start() {
 			"STATE_DIRECTORY=" + dataDir + ":" + rejoinDir,
 			"RUNTIME_DIRECTORY=/run/kvd",
 			"NOTIFY_SOCKET=" + notifySocket,
-			fmt.Sprint("WATCHDOG_USEC=", watchdogTimeout.Microseconds()),
 		},
 		Output: journal{h},
 	})
@@ -94,31 +91,10 @@ func (s *service) start() {
 	w.emit(plan.Started, h)
 }
 
-// supervise runs the watchdog, and restarts the process if it fails.
+// supervise restarts the process if it fails.
 func (s *service) supervise(p *kernel.Process) {
 	h, w := s.host, s.host.world
-	lastImpaired := w.now()
-	for !p.HasExited() {
-		if h.impairments+h.databaseImpairments > 0 {
-			lastImpaired = w.now()
-		}
-		select {
-		case <-p.Done():
-		case <-time.After(time.Second):
-		}
-		isWatched := s.process == p && h.isServing() && s.wanted && !h.runsEtcd()
-		if isWatched && w.now()-s.lastAlive > watchdogTimeout {
-			w.logf(h, "the watchdog kills kvd")
-			if h.status.leader == 0 && h.walDisk().Hung > 0 {
-				h.killedLeaderlessAt = w.now()
-			}
-			if w.now()-lastImpaired > watchdogTimeout {
-				w.failf(plan.WatchdogFired, "%v has not notified systemd for %v", h, watchdogTimeout)
-			}
-			p.Signal(syscall.SIGKILL)
-			w.changed()
-		}
-	}
+	<-p.Done()
 	if s.process != p || !h.IsOn() {
 		return
 	}
@@ -137,13 +113,9 @@ func (s *service) notified(from *kernel.Process, message string) {
 		return
 	}
 	lines := strings.Split(message, "\n")
-	if slices.Contains(lines, "WATCHDOG=1") {
-		s.lastAlive = w.now()
-	}
 	if slices.Contains(lines, "READY=1") && !s.ready {
 		s.ready = true
 		s.readyAt = w.now()
-		s.lastAlive = w.now()
 		h.damaged = false
 		h.moved = false
 		h.servedAs = h.id()

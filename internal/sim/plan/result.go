@@ -77,7 +77,6 @@ const (
 	NoProgress       Check = "no progress"
 	RequestMisrouted Check = "request failed at a starting member"
 	MemberStaysOut   Check = "intact member does not return"
-	WatchdogFired    Check = "healthy member missed its watchdog"
 	NotRepaired      Check = "cluster not repaired"
 	MechanismDidHarm Check = "mechanism did harm"
 	WrongAdvice      Check = "advice does not help"
@@ -116,7 +115,6 @@ const (
 	FailedBalanced Loss = "failed reads with all endpoints"
 	FailedPatient  Loss = "failed writes with a long deadline"
 	ForwardedEarly Loss = "timeouts of writes that were forwarded during a reconnection"
-	KilledWaiting  Loss = "writes that were waiting for a leader when the watchdog killed their member"
 	StaleReads     Loss = "stale reads at running members"
 	StaleAtStart   Loss = "stale reads at starting members"
 	StaleNoLeader  Loss = "stale reads before there is a leader"
@@ -129,7 +127,7 @@ const (
 func Losses() []Loss {
 	return []Loss{
 		Outage, Leaderless, ExtraSnapshots, Lagging, FailedWrites, FailedReads, FailedBalanced, FailedPatient, ForwardedEarly,
-		KilledWaiting, StaleReads, StaleAtStart, StaleNoLeader, StaleImpaired, LostLeases, LostWatches,
+		StaleReads, StaleAtStart, StaleNoLeader, StaleImpaired, LostLeases, LostWatches,
 	}
 }
 

@@ -33,7 +33,6 @@ func knownFaults() []knownFault {
 		{"Stale reads without quorum", worse + string(plan.StaleNoLeader), nil},
 		{"Stale reads at an impaired member", worse + string(plan.StaleImpaired), nil},
 		{"Waiting writes after a partition", worse + string(plan.ForwardedEarly), nil},
-		{"Watchdog without a leader", worse + string(plan.KilledWaiting), nil},
 	}
 }
 

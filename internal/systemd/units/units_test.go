@@ -138,7 +138,7 @@ func TestCheckUnitCopiesEnvironmentButNotLifecycle(t *testing.T) {
 	testkit.Contains(t, text, "User=kvd\n", "Environment=A=kvd@east.service B=%d/%%i\n", "MemoryMax=1G\n", "ProtectSystem=strict\n",
 		"ExecStart=/usr/bin/kvd systemd check kvd@east --config-file=/etc/kvd/east.toml\n",
 		"Environment=RUNTIME_DIRECTORY=/run/kvd-east\n", "ReadWritePaths=-/run/kvd-east\n", "/var/lib/kvd/east\n", "LOGS_DIRECTORY=/var/log/a:/var/log/b\n")
-	for _, setting := range []string{"ExecStartPre", "ExecStopPost", "Restart=", "Type=notify", "WatchdogSec", "Wants=", "WantedBy", "Directory="} {
+	for _, setting := range []string{"ExecStartPre", "ExecStopPost", "Restart=", "Type=notify", "Wants=", "WantedBy", "Directory="} {
 		if strings.Contains(text, setting) {
 			t.Errorf("%s is in\n%s", setting, text)
 		}
