@@ -23,6 +23,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"kvd/internal/doctor/symptom"
 	"kvd/internal/testkit"
 )
 
@@ -398,5 +399,30 @@ func TestAnEndedStreamDoesNotCancelLaterRequests(t *testing.T) {
 	defer client.Close()
 	if !send("/v3/lease/keepalive", io.MultiReader(strings.NewReader(`{"ID":1}`), unfinished), http.StatusServiceUnavailable) {
 		t.Error("the connection stays open in the middle of a request")
+	}
+}
+
+func TestSerializableReadsWaitAtAMemberThatMayBeOutdated(t *testing.T) {
+	const read = `{"key":"aw==","serializable":true}`
+	for name, c := range map[string]struct {
+		member         member
+		isSerializable bool
+	}{
+		"healthy":    {member{}, true},
+		"slow":       {member{symptoms: symptom.List{{Kind: symptom.WALSlow}}}, true},
+		"leaderless": {member{leaderless: true}, false},
+		"hung":       {member{symptoms: symptom.List{{Kind: symptom.WALHung}}}, false},
+	} {
+		to := &services{}
+		post := func(path, body string) proto.Message {
+			r := httptest.NewRequest(http.MethodPost, path, strings.NewReader(body))
+			c.member.gateway(Options{}).Client(to).ServeHTTP(httptest.NewRecorder(), r)
+			return to.last.in
+		}
+		alone := post("/v3/kv/range", read).(*pb.RangeRequest)
+		txn := post("/v3/kv/txn", `{"success":[{"request_put":{}}],"failure":[{"request_range":`+read+`}]}`).(*pb.TxnRequest)
+		if alone.Serializable != c.isSerializable || txn.Failure[0].GetRequestRange().Serializable != c.isSerializable {
+			t.Errorf("a %s member gets %v and %v", name, alone, txn)
+		}
 	}
 }
