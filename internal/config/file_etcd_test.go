@@ -17,7 +17,7 @@ func TestEtcdSampleFileLoads(t *testing.T) {
 	c := testkit.Value(load([]string{"--config-file", name}, nil, files{name: string(sample)}.read, noHost, false))(t)
 	for option, want := range map[string]string{
 		"name": "default", "data-dir": "default.etcd", "strict-reconfig-check": "false", "enable-pprof": "true", "log-level": "debug",
-		"log-outputs": "stderr", "auto-compaction-retention": "1", "proxy": "off", "cors": "*", "initial-cluster": "default=http://localhost:2380",
+		"log-outputs": "stderr", "auto-compaction-retention": "1", "proxy": "off", "cors": "", "initial-cluster": "default=http://localhost:2380",
 		"cipher-suites":   "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384",
 		"tls-max-version": "TLS1.3", "advertise-client-urls": "http://localhost:2379", "discovery-fallback": "proxy",
 	} {

@@ -111,8 +111,8 @@ func commonSecurity(c *Config) []*option {
 			help: "Maximum TLS version to accept. If not set, Go's default applies.",
 		},
 		{
-			name: "cors", value: origins{&c.HTTP.CORS}, defaultText: "*", accepts: "* or list of URLs",
-			help: "Origins from which browsers may send cross-origin (CORS) requests.",
+			name: "cors", value: origins{&c.HTTP.CORS}, accepts: "* or list of URLs",
+			help: "Origins of the web pages that may send requests to the client ports. By default, there are none.",
 		},
 		{
 			name: "host-whitelist", value: set{&c.HTTP.HostWhitelist}, defaultText: "*",

@@ -135,8 +135,8 @@ func joinURLs(urls []url.URL) string { return strings.Join(URLStrings(urls), ","
 type origins struct{ to *[]string }
 
 func (o origins) set(s string) error {
-	if s == "*" {
-		*o.to = []string{"*"}
+	if s == "*" || s == "" {
+		*o.to = strings.Fields(s)
 		return nil
 	}
 	parsed, err := parseURLs(items(s))

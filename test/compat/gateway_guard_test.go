@@ -35,7 +35,7 @@ func TestTheGatewayObeysItsFlags(t *testing.T) {
 		{"--max-request-bytes=100", []gatewayRequest{put, {path: "/v3/kv/put", body: `{"key":"` + strings.Repeat("Zm9v", 50) + `"}`}}},
 		{"--max-txn-ops=1", []gatewayRequest{{path: "/v3/kv/txn", body: `{"success":[{"request_put":{"key":"YQ=="}},{"request_put":{"key":"Yg=="}}]}`}}},
 	} {
-		reference, underTest := pair(t, c.flag)
+		reference, underTest := pair(t, etcdDefaultCORS, c.flag)
 		gateways := [2]gatewayClient{newGatewayClient(t, reference), newGatewayClient(t, underTest)}
 		for _, l := range c.gatewayRequests {
 			if a, b := gateways[0].send(l), gateways[1].send(l); a != b {
@@ -45,12 +45,37 @@ func TestTheGatewayObeysItsFlags(t *testing.T) {
 	}
 }
 
+// A browser sends these requests for any page, without asking the server first.
+func TestAWebPageCannotUseADefaultMember(t *testing.T) {
+	t.Parallel()
+	reference, underTest := pair(t)
+	post := func(url string) int {
+		req := testkit.Value(http.NewRequestWithContext(t.Context(), http.MethodPost, url, strings.NewReader(`{"key":"Zm9v"}`)))(t)
+		req.Header.Set("Content-Type", "text/plain")
+		req.Header.Set("Origin", "http://page.example")
+		resp := testkit.Value(http.DefaultTransport.RoundTrip(req))(t)
+		resp.Body.Close()
+		return resp.StatusCode
+	}
+	if got := post(reference.ClientURL + "/v3/kv/put"); got != http.StatusOK {
+		t.Errorf("etcd responds with %d", got)
+	}
+	for _, url := range []string{underTest.ClientURL + "/v3/kv/put", underTest.PeerURL + "/leases"} {
+		if got := post(url); got != http.StatusForbidden {
+			t.Errorf("%s: %d, want 403", url, got)
+		}
+	}
+	if r := testkit.Value(pb.NewKVClient(underTest.Dial()).Range(t.Context(), &pb.RangeRequest{Key: []byte("foo")}))(t); r.Count != 0 {
+		t.Error("the page has written the key")
+	}
+}
+
 // TestOnlyListedHostsReachTheGateway tests the protection against DNS rebinding. The text of the rejection is
 // kvd's own.
 func TestOnlyListedHostsReachTheGateway(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
-	reference, underTest := pair(t, "--host-whitelist=good.example,127.0.0.1")
+	reference, underTest := pair(t, etcdDefaultCORS, "--host-whitelist=good.example,127.0.0.1")
 	for host, want := range map[string]int{"good.example": 200, "good.example:2379": 200, "bad.example": 421, "127.0.0.1": 200, "127.0.0.2": 421} {
 		for _, m := range []*oracle.Member{reference, underTest} {
 			req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, m.ClientURL+"/v3/kv/put", strings.NewReader(`{"key":"Zm9v"}`))

@@ -194,7 +194,7 @@ func gatewayRequests() []gatewayRequest {
 // answers as JSON.
 func TestEveryGatewayPathMatchesEtcd(t *testing.T) {
 	t.Parallel()
-	reference, underTest := pair(t)
+	reference, underTest := pair(t, etcdDefaultCORS)
 	gateways := [2]gatewayClient{newGatewayClient(t, reference), newGatewayClient(t, underTest)}
 	for _, l := range gatewayRequests() {
 		a, b := gateways[0].send(l), gateways[1].send(l)
@@ -412,7 +412,7 @@ func snapshotShape(body string) string {
 func TestAWebsocketMatchesEtcd(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
-	reference, underTest := pair(t)
+	reference, underTest := pair(t, etcdDefaultCORS)
 	var responses [2][]string
 	for i, m := range []*oracle.Member{reference, underTest} {
 		responses[i] = overSocket(t, m)

@@ -72,7 +72,7 @@ var healthPages = pages[:18]
 
 func TestHTTPEndpointsMatchEtcd(t *testing.T) {
 	t.Parallel()
-	reference, underTest := pair(t)
+	reference, underTest := pair(t, etcdDefaultCORS)
 	comparePages(t, "", reference, underTest, pages)
 	for _, kind := range []pb.AlarmType{pb.AlarmType_NOSPACE, pb.AlarmType_CORRUPT} {
 		for _, action := range []pb.AlarmRequest_AlarmAction{pb.AlarmRequest_ACTIVATE, pb.AlarmRequest_DEACTIVATE} {
@@ -84,6 +84,9 @@ func TestHTTPEndpointsMatchEtcd(t *testing.T) {
 		}
 	}
 }
+
+// etcdDefaultCORS makes kvd accept every origin, and send the CORS headers that etcd sends by default.
+const etcdDefaultCORS = "--cors=*"
 
 // pair starts one server of each kind with the same flags.
 func pair(t *testing.T, flags ...string) (reference, underTest *oracle.Member) {

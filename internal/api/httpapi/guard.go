@@ -16,7 +16,7 @@ import (
 
 // guard wraps a handler with two checks and adds the CORS headers. It rejects plaintext requests
 // for a host that is not on the whitelist, which prevents DNS rebinding (CVE-2018-5702). It also
-// rejects RPC requests from web pages whose origin is not allowed (CVE-2018-1098).
+// rejects requests from web pages whose origin is not allowed (CVE-2018-1098).
 func (s *Server) guard(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if rest, ok := strings.CutPrefix(r.URL.Path, "/v3beta/"); ok {
@@ -31,18 +31,17 @@ func (s *Server) guard(next http.Handler) http.Handler {
 				"This check protects against DNS rebinding (CVE-2018-5702).\n", host, host), http.StatusMisdirectedRequest)
 			return
 		}
-		isRPC := strings.HasPrefix(r.URL.Path, "/v3/")
-		if isRPC && !s.originAllowed(r) {
+		if !s.originAllowed(r) {
 			s.rejectOrigin(w, r)
 			return
 		}
-		if isRPC && s.certificateIgnored(r) {
+		if strings.HasPrefix(r.URL.Path, "/v3/") && s.certificateIgnored(r) {
 			http.Error(w,
 				"CommonName of client sending a request against gateway will be ignored and not used as expected",
 				http.StatusBadRequest)
 			return
 		}
-		if allows(s.o.CORS, "*") {
+		if slices.Contains(s.o.CORS, "*") {
 			setCORSHeaders(w, "*")
 		} else if origin := r.Header.Get("Origin"); s.listsOrigin(origin) {
 			setCORSHeaders(w, origin)
@@ -83,12 +82,23 @@ func hasToken(r *http.Request) bool {
 		r.Header.Get("Grpc-Metadata-Authorization") != ""
 }
 
-// originAllowed reports whether the request's origin, if it has one, may call RPCs. The server must
+// originAllowed reports whether the request's origin, if it has one, may use this server. The server must
 // enforce this itself. Browsers send forms and plain text, and open WebSockets, without a preflight
 // request, so the RPC would already have run when the browser sees the CORS headers.
 func (s *Server) originAllowed(r *http.Request) bool {
 	given := r.Header.Values("Origin")
-	return len(given) == 0 || allows(s.o.CORS, "*") || s.listsOrigin(given[0]) || isSameOrigin(r, given[0])
+	if len(given) == 0 || slices.Contains(s.o.CORS, "*") || s.listsOrigin(given[0]) {
+		return true
+	}
+	return isSameOrigin(r, given[0]) && s.isOwnHost(r)
+}
+
+// isOwnHost reports whether the request's host certainly belongs to this server. Without TLS, any site can make its
+// own name resolve to this server, and its pages then have the same origin.
+func (s *Server) isOwnHost(r *http.Request) bool {
+	host := hostname(r.Host)
+	isAddress := net.ParseIP(strings.Trim(host, "[]")) != nil
+	return r.TLS != nil || isAddress || localhost.Is(host) || slices.Contains(s.o.HostWhitelist, host)
 }
 
 // listsOrigin reports whether Options.CORS contains an origin. The origins are compared in parsed

@@ -12,16 +12,16 @@ import (
 
 func TestCORSHeadersAreSetOnlyForAllowedOrigins(t *testing.T) {
 	const allowed = "Access-Control-Allow-Origin"
-	all := (&member{}).gateway(Options{}).client()
+	all := (&member{}).gateway(Options{CORS: []string{"*"}}).client()
 	if r := serveRequest(all, "GET", "/health", "Origin", "http://a.example:80"); r.Header.Get(allowed) != "*" {
-		t.Errorf("without a list the origin is %q", r.Header.Get(allowed))
+		t.Errorf("with a wildcard, the origin is %q", r.Header.Get(allowed))
 	}
 	some := (&member{}).gateway(Options{CORS: []string{"http://a.example:80", "https://c.example:443"}}).client()
 	for origin, want := range map[string]string{
 		"http://a.example:80": "http://a.example:80", "http://b.example:80": "",
 		"http://a.example": "http://a.example", "https://c.example": "https://c.example", "https://a.example": "", "http://c.example": "",
 	} {
-		if r := serveRequest(some, "GET", "/health", "Origin", origin); r.StatusCode != 200 || r.Header.Get(allowed) != want {
+		if r := serveRequest(some, "GET", "/health", "Origin", origin); (r.StatusCode == 200) != (want != "") || r.Header.Get(allowed) != want {
 			t.Errorf("%s gets %d and %q, want %q", origin, r.StatusCode, r.Header.Get(allowed), want)
 		}
 	}
@@ -53,8 +53,9 @@ func TestCrossOriginRequestsAreRejected(t *testing.T) {
 		{listed, "https://127.0.0.1:2379", true, "/v3/kv/put", 200, "its own origin by TLS"},
 		{listed, "http://127.0.0.1:2379", true, "/v3/kv/put", 403, "a plain page where this is TLS"},
 		{Options{CORS: []string{"*"}}, "http://evil.example", false, "/v3/kv/put", 200, "every origin is allowed"},
-		{Options{}, "null", false, "/v3/kv/put", 200, "every origin is allowed by default"},
-		{listed, "http://evil.example", false, "/version", 200, "a page to read, which the header hides from it"},
+		{Options{}, "http://evil.example", false, "/v3/kv/put", 403, "no origin is allowed by default"},
+		{Options{}, "none", false, "/v3/kv/put", 200, "no page, by default"},
+		{listed, "http://evil.example", false, "/version", 403, "another path"},
 	} {
 		for _, kind := range []string{"text/plain", "application/x-www-form-urlencoded"} {
 			to := &services{}
@@ -79,6 +80,29 @@ func TestCrossOriginRequestsAreRejected(t *testing.T) {
 			if w.Code == 403 && to.last.method != "" {
 				t.Errorf("%s, %s: %s was called", c.description, kind, to.last.method)
 			}
+		}
+	}
+}
+
+func TestAPageCannotPassAsTheServerByRebindingItsName(t *testing.T) {
+	for _, c := range []struct {
+		url       string
+		whitelist []string
+		want      int
+	}{
+		{"http://evil.example:2379", nil, 403},
+		{"http://evil.example:2379", []string{"*"}, 403},
+		{"http://kv.example:2379", []string{"kv.example"}, 200},
+		{"https://kv.example:2379", nil, 200},
+		{"http://localhost:2379", nil, 200},
+		{"http://[::1]:2379", nil, 200},
+	} {
+		r := httptest.NewRequest(http.MethodPost, c.url+"/v3/kv/put", strings.NewReader(`{"key":"Zm9v"}`))
+		r.Header.Set("Origin", c.url)
+		w := httptest.NewRecorder()
+		(&member{}).gateway(Options{HostWhitelist: c.whitelist}).Client(&services{}).ServeHTTP(w, r)
+		if w.Code != c.want {
+			t.Errorf("%s with the whitelist %q: %d, want %d", c.url, c.whitelist, w.Code, c.want)
 		}
 	}
 }

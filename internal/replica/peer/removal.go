@@ -164,14 +164,16 @@ func (t *Transport) isForAnotherMember(r *http.Request) bool {
 // RestrictToCluster wraps the handler of the peer port. It restricts kvd's own endpoints to requests between members of
 // one cluster, because the two sides of a split brain share their CA and may reuse each other's addresses.
 //
-// It rejects a request that is addressed to another member. On a recovered member, it also keeps an unlisted member from
-// changing anything or reading the certificates. That member retries if it belongs to this cluster. Only the built-in CA
-// identifies the sender.
+// It rejects a request that comes from a web page, or is addressed to another member. On a recovered member, it also
+// keeps an unlisted member from changing anything or reading the certificates. That member retries if it belongs to
+// this cluster. Only the built-in CA identifies the sender.
 func (t *Transport) RestrictToCluster(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		from := t.directory.certified(r.TLS)
 		isHarmless := r.Method == http.MethodGet && r.URL.Path != certificatesPath // A signer adopts the revocations there.
 		switch {
+		case r.Header["Origin"] != nil:
+			http.Error(w, "the peer port accepts no requests from web pages", http.StatusForbidden)
 		case !strings.HasPrefix(r.URL.Path, "/kvd/") || r.URL.Path == SidePath:
 			next.ServeHTTP(w, r)
 		case t.isForAnotherMember(r):
