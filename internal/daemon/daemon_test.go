@@ -3,6 +3,7 @@ package daemon
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"net"
 	"net/http"
@@ -14,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"golang.org/x/sys/unix"
 
 	"kvd/internal/config"
@@ -404,4 +406,27 @@ func TestMissingAddressErrorListsTheHostsAddresses(t *testing.T) {
 	if refused := (*ConfigError)(nil); errors.As(err, &refused) {
 		t.Error("systemd would not try again when the address has come")
 	}
+}
+
+// A commit beyond the mapping waits until every snapshot has ended, and reads wait behind that commit.
+func TestTheDatabaseIsMappedBeyondItsQuota(t *testing.T) {
+	const quota = 24 << 30
+	dir := t.TempDir()
+	d := start(t, flags(dir, fmt.Sprint("--quota-backend-bytes=", quota))...)
+	check := func(when string) {
+		t.Helper()
+		var largest uint64
+		for line := range strings.Lines(testkit.Read(t, "/proc/self/maps")) {
+			var from, to uint64
+			if _, err := fmt.Sscanf(line, "%x-%x", &from, &to); err == nil && strings.HasSuffix(line, dir+"/member/snap/db\n") {
+				largest = max(largest, to-from)
+			}
+		}
+		if largest < 2*quota {
+			t.Errorf("%s, %d bytes are mapped", when, largest)
+		}
+	}
+	check("after the start")
+	testkit.Value(pb.NewMaintenanceClient(d.dial(t).ActiveConnection()).Defragment(t.Context(), &pb.DefragmentRequest{}))(t)
+	check("after a defragmentation")
 }

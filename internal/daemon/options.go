@@ -90,11 +90,12 @@ func (p *process) bootstrapOptions(peers bootstrap.Peers, metrics *replica.Metri
 	// Like etcd, allow 5 seconds for a request, plus time for an election before and after it.
 	o.RequestTimeout = 5*time.Second + 2*c.Raft.ElectionTimeout
 	o.Store = store.Options{
-		NoSync:        c.Unsafe.NoFsync,
-		FreelistArray: c.Store.FreelistType == "array",
-		Mlock:         c.Member.MemoryLock,
-		OnCommit:      metrics.Committed,
-		OnDefragment:  metrics.Defragmented,
+		InitialMmapBytes: store.MmapBytesFor(c.Store.QuotaBytes),
+		NoSync:           c.Unsafe.NoFsync,
+		FreelistArray:    c.Store.FreelistType == "array",
+		Mlock:            c.Member.MemoryLock,
+		OnCommit:         metrics.Committed,
+		OnDefragment:     metrics.Defragmented,
 	}
 	o.Log = wal.Options{NoSync: c.Unsafe.NoFsync, Files: p.in.Files, OnFsync: metrics.WALSynced, OnWrite: metrics.WALWritten}
 	o.Log.LoadBytes = p.settings.walLoadBytes()

@@ -157,19 +157,24 @@ func (f *File) prepareForWriting(file *os.File, newest newestMeta) error {
 	return newest.freelist.write(file)
 }
 
-// lock locks the file for this process. It also asks the kernel to read ahead, because startup
-// would otherwise wait for one page at a time.
+// lock locks the file for this process.
 func (f *File) lock(file *os.File) error {
 	if err := lock(file, f.options.ReadOnly, f.options.Timeout); err != nil {
 		return fmt.Errorf("%s: %w; another server or tool has the file open: identify it with fuser -v and stop it first", f.path, err)
 	}
-	_ = unix.Fadvise(int(file.Fd()), 0, 0, unix.FADV_WILLNEED) // not supported by all kernels
 	return nil
 }
 
 // mmapGrowth is the factor by which a file can grow before a commit has to remap it. Remapping
 // waits for every reader to close.
 const mmapGrowth = 4
+
+// MmapBytesFor returns the InitialMmapBytes with which a database can reach its quota while a snapshot is open. The file
+// can be much larger than the quota, because its free pages do not count, and a snapshot keeps them from being reused.
+func MmapBytesFor(quota int64) int {
+	const maxQuota = 1 << 40 // A mapping takes only address space, but that is limited too.
+	return max(defaultMmapBytes, mmapGrowth*int(min(max(quota, 0), maxQuota)))
+}
 
 // attach opens the locked file with bbolt. If it fails, it closes the file.
 func (f *File) attach(file *os.File) (h *handle, err error) {
