@@ -2,8 +2,11 @@ package store
 
 import (
 	"bytes"
+	"os"
 	"sort"
 	"unsafe"
+
+	"kvd/internal/base/invariant"
 
 	"golang.org/x/sys/unix"
 )
@@ -64,11 +67,15 @@ func (r *fileReader) readAhead(firstKey, lastKey []byte, size int) {
 }
 
 // willNeed asks the kernel to read the file between two offsets. It does not wait for the disk.
+//
+// The kernel requires an address at the start of one of its pages, which can be larger than the database's.
 func (r *fileReader) willNeed(from, to int64) {
 	data := r.handle.db.Info().Data
+	from -= from % int64(os.Getpagesize())
 	for to = min(to, r.tx.Size()); from < to; from += readAheadBytes {
 		length := min(readAheadBytes, to-from)
-		unix.Syscall(unix.SYS_MADVISE, data+uintptr(from), uintptr(length), unix.MADV_WILLNEED) //nolint:errcheck // It is only a hint.
+		_, _, errno := unix.Syscall(unix.SYS_MADVISE, data+uintptr(from), uintptr(length), unix.MADV_WILLNEED)
+		invariant.Check(errno != unix.EINVAL, "the read-ahead at offset %d is invalid", from) // It is only a hint.
 	}
 }
 

@@ -12,6 +12,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"kvd/internal/base/invariant"
 	"kvd/internal/testkit"
 )
 
@@ -209,4 +210,15 @@ func TestLookupDoesNotDependOnEarlierLookups(t *testing.T) {
 			t.Errorf("row %s of bucket %s holds %q, want %q", c.key, c.bucket, got, c.want)
 		}
 	}
+}
+
+// Only a build with invariants notices the kernel's rejection.
+func TestReadAheadAcceptsAPageThatIsSmallerThanTheSystems(t *testing.T) {
+	if !invariant.On {
+		testkit.SkipExpected(t, "it runs with the tag invariants")
+	}
+	f := open(t, filepath.Join(t.TempDir(), "db"))
+	r := testkit.Value(f.newReader())(t)
+	defer r.Close()
+	r.willNeed(1024, 2048)
 }
