@@ -2,11 +2,14 @@ package memlimit
 
 import (
 	"bytes"
+	"cmp"
 	"fmt"
 	"math"
 	"path/filepath"
 	"runtime/debug"
 	"runtime/metrics"
+	"slices"
+	"strconv"
 	"sync"
 	"time"
 
@@ -40,14 +43,35 @@ func FindCapacity(root string, l Limit) Capacity {
 	if l.Heap == 0 {
 		c.loadLimit = c.bytes - c.bytes/nonHeapDivisor
 	}
-	group, file := lowestCgroupLimit(root)
-	isHardLimit := group > 0 && filepath.Base(file) != "memory.high"
-	if isHardLimit && (host == 0 || group < host) {
-		c.bytes = group + swap
-		c.from = file
+	hard := slices.DeleteFunc(cgroupLimits(root), func(l cgroupLimit) bool { return filepath.Base(l.file) == "memory.high" })
+	if len(hard) == 0 {
+		return c
+	}
+	group := slices.MinFunc(hard, func(a, b cgroupLimit) int { return cmp.Compare(a.bytes, b.bytes) })
+	if host == 0 || group.bytes < host {
+		c.bytes = group.bytes + allowedSwap(root, group.bytes, swap)
+		c.from = group.file
 		c.MaxUsage = c.bytes - min(c.bytes/nonHeapDivisor, maxNonHeapBytes)/4
 	}
 	return c
+}
+
+// allowedSwap returns how much of the host's swap the process's cgroups may use in addition to their memory limit.
+func allowedSwap(root string, limit, swap int64) int64 {
+	lower := func(file string, included int64) {
+		text, _ := bounded.ReadFile(file) // A missing file and the word "max" set no limit.
+		if n, err := strconv.ParseInt(string(bytes.TrimSpace(text)), 10, 64); err == nil {
+			swap = min(swap, max(n-included, 0))
+		}
+	}
+	v1, v2 := cgroupDirs(root)
+	for _, dir := range v1 {
+		lower(filepath.Join(dir, "memory.memsw.limit_in_bytes"), limit)
+	}
+	for _, dir := range v2 {
+		lower(filepath.Join(dir, "memory.swap.max"), 0)
+	}
+	return swap
 }
 
 // bytesAfter returns the size in the /proc/meminfo line with the given label, or 0 if there is

@@ -31,7 +31,15 @@ func TestCapacityIsTheHostsMemoryUnlessALimitIsLower(t *testing.T) {
 		"a limit":             {map[string]string{info: fourGiBHost, group + "memory.max": "536870912"}, math.MaxInt64, 512 * mib, 192 * mib, "memory.max"},
 		"one beyond the host": {map[string]string{info: fourGiBHost, group + "memory.max": "68719476736"}, math.MaxInt64, 4 * gib, 4 * gib / 3 * 2, "meminfo"},
 		"one that throttles":  {map[string]string{info: fourGiBHost, group + "memory.high": "536870912"}, math.MaxInt64, 4 * gib, 192 * mib, "meminfo"},
-		"GOMEMLIMIT":          {map[string]string{info: fourGiBHost}, 100 * mib, 4 * gib, 50 * mib, "meminfo"},
+		"a limit above one that throttles": {
+			map[string]string{info: fourGiBHost, group + "memory.high": "536870912", group + "memory.max": "1073741824"},
+			math.MaxInt64, gib, 192 * mib, "memory.max",
+		},
+		"a limit without swap": {
+			map[string]string{info: "MemTotal: 4194304 kB\nSwapTotal: 1048576 kB", group + "memory.max": "536870912", group + "memory.swap.max": "0"},
+			math.MaxInt64, 512 * mib, 192 * mib, "memory.max",
+		},
+		"GOMEMLIMIT": {map[string]string{info: fourGiBHost}, 100 * mib, 4 * gib, 50 * mib, "meminfo"},
 	} {
 		root := system(t, c.files)
 		l := FindLimit(root, c.ofRuntime)
