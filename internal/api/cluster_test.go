@@ -66,6 +66,10 @@ func (p *fakePeers) Renew(_ context.Context, urls []string, _ lease.ID) (int64, 
 	return p.responseFor(urls)
 }
 
+func (*fakePeers) ObserveLease(context.Context, member.Member, lease.ID) (lease.Observation, error) {
+	return lease.Observation{}, nil
+}
+
 func (p *fakePeers) TimeToLive(_ context.Context, urls []string, id lease.ID, _ bool) (*pb.LeaseTimeToLiveResponse, error) {
 	ttl, err := p.responseFor(urls)
 	if err != nil {

@@ -191,6 +191,10 @@ func (m *fakeMember) Status() replica.Status {
 	return replica.Status{Member: fakeMemberID, Leader: m.leader.Load(), Term: v.Term, State: raft.StateLeader, Commit: v.Applied + m.lag.Load(), Applied: v.Applied}
 }
 
+func (m *fakeMember) RenewObserved(ctx context.Context, id lease.ID, _ lease.Observation) (int64, error) {
+	return m.Renew(ctx, id)
+}
+
 func (m *fakeMember) Renew(_ context.Context, id lease.ID) (int64, error) {
 	if m.leader.Load() != fakeMemberID {
 		return 0, replica.ErrNotLeader

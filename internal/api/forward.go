@@ -32,6 +32,8 @@ type Peers interface {
 	// Promote promotes a learner to a voter and returns the resulting members.
 	Promote(ctx context.Context, urls []string, id member.ID, token string) ([]member.Member, error)
 	Renew(ctx context.Context, urls []string, id lease.ID) (ttl int64, err error)
+	// ObserveLease asks a member whether it has a lease.
+	ObserveLease(ctx context.Context, at member.Member, id lease.ID) (lease.Observation, error)
 	TimeToLive(ctx context.Context, urls []string, id lease.ID, keys bool) (*pb.LeaseTimeToLiveResponse, error)
 }
 
@@ -52,6 +54,10 @@ func (noPeers) Promote(context.Context, []string, member.ID, string) ([]member.M
 
 func (noPeers) Renew(context.Context, []string, lease.ID) (int64, error) {
 	return 0, replica.ErrNotLeader
+}
+
+func (noPeers) ObserveLease(context.Context, member.Member, lease.ID) (lease.Observation, error) {
+	return lease.Observation{}, nil
 }
 
 func (noPeers) TimeToLive(context.Context, []string, lease.ID, bool) (*pb.LeaseTimeToLiveResponse, error) {
@@ -173,7 +179,7 @@ func (s *Server) PromoteLocal(ctx context.Context, id member.ID) ([]member.Membe
 
 // RenewLocal renews a lease for its full TTL.
 func (s *Server) RenewLocal(ctx context.Context, id lease.ID) (ttl int64, err error) {
-	ttl, err = s.member.Renew(ctx, id)
+	ttl, err = s.leases.renewAsLeader(ctx, id)
 	return ttl, toPeerError(err)
 }
 

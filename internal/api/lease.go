@@ -200,7 +200,7 @@ var errNotForwarded = errors.New("forward the renewal")
 // renewAtLeader renews a lease without checking permissions. It does not retry after a final error.
 func (l *leases) renewAtLeader(ctx context.Context, id lease.ID, final ...error) (ttl int64, err error) {
 	return atLeader(ctx, &l.core,
-		func(ctx context.Context) (int64, error) { return l.member.Renew(ctx, id) },
+		func(ctx context.Context) (int64, error) { return l.renewAsLeader(ctx, id) },
 		func(ctx context.Context, urls []string) (int64, error) { return l.forwardRenewal(ctx, urls, id) },
 		append(final, lease.ErrNotFound)...)
 }

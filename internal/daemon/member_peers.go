@@ -47,6 +47,7 @@ func (m *memberRole) peerHandlers() peer.Handlers {
 		Promote:      m.api.PromoteLocal,
 		Renew:        m.api.RenewLocal,
 		TimeToLive:   m.api.TimeToLiveLocal,
+		ObserveLease: m.api.ObserveLease,
 		Restarts:     m.restarts,
 		MemberStatus: memberStatusHandler(m.replica, m.opened.Log, m.opened.Store.InUse, m.config),
 		Side:         m.splitBrain.exchange,

@@ -63,8 +63,7 @@ func (e *examination) checkDisks(r *report) {
 				continue
 			}
 			if m == e.Leader() && (s.Kind == symptom.WALOutlier || s.Kind == symptom.WALSlow) {
-				remedy += ". The member is the leader, so new sessions and locks can fail at all members if its writes take over a second" +
-					e.adviseMoveLeader()
+				remedy += ". The member is the leader" + e.adviseMoveLeader()
 			}
 			r.add(severity, m.Label()+": "+s.Text, remedy).about(m).dueTo(cause{"disks", m.GetID()})
 		}

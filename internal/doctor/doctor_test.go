@@ -155,7 +155,7 @@ func TestEachProblemIsFoundWithItsRemedy(t *testing.T) {
 		{"many members", 9, func(*examination) {}, Warning, "quorum", "9 voters", "five"},
 		{"an unstarted member", 3, func(e *examination) { e.down(1, errors.New("x")); e.Members[1].Name = "" }, Warning, "members", "never started", "kvctl member remove 2"},
 		{"a member that cannot catch up", 3, func(e *examination) { e.down(1, cannotWriteError{symptom.NotReceiving}) }, Problem, "members", "m2: the member is running", "MTU"},
-		{"a slow leader", 3, func(e *examination) { e.report(0, symptom.WALOutlier) }, Problem, "disks", "m1", "new sessions and locks can fail"},
+		{"a slow leader", 3, func(e *examination) { e.report(0, symptom.WALOutlier) }, Problem, "disks", "m1", "The member is the leader"},
 		{"a learner", 3, func(e *examination) { e.Members[2].IsLearner = true }, Note, "members", "m3 is a learner", "kvctl member promote 3"},
 		{"a complaint", 3, func(e *examination) { e.Members[0].Status.Errors = []string{"etcdserver: no leader"} }, Warning, "members", "m1 reports: etcdserver: no leader", "journalctl"},
 		{"no leader", 3, func(e *examination) {

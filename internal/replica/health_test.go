@@ -760,3 +760,37 @@ func TestImpairedWALIsAnOutlierOnlyIfPeersAreFaster(t *testing.T) {
 		}
 	}
 }
+
+func TestALeaderRenewsALeaseThatOnlyItsFollowersHaveApplied(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const ttl = 3
+		c := startStallable(t, 3, defaultTimeouts)
+		leader, follower := leaderOf(t, c.members)
+		synctest.Wait()
+		c.wal[leader.deps.Member].Store(true)
+		follower.grant(7, ttl)
+		view := follower.View()
+		renew := func(seen lease.Observation) (int64, error) {
+			ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
+			defer cancel()
+			return leader.RenewObserved(ctx, 7, seen)
+		}
+		for name, seen := range map[string]lease.Observation{
+			"no observation":      {},
+			"one of a later term": {Term: view.Term + 1, Index: view.Applied, TTL: ttl},
+			"an outdated one":     {Term: view.Term, Index: leader.View().Applied, TTL: ttl},
+		} {
+			if got, err := renew(seen); err == nil {
+				t.Errorf("with %s, the leader promises %d s", name, got)
+			}
+		}
+		if got, err := renew(lease.Observation{Term: view.Term, Index: view.Applied, TTL: ttl}); got != ttl || err != nil {
+			t.Fatalf("the leader promises %d s: %v", got, err)
+		}
+		c.wal[leader.deps.Member].Store(false)
+		time.Sleep(ttl*time.Second - time.Millisecond)
+		if _, exists := follower.View().Leases.Lease(7); !exists {
+			t.Error("the lease has ended before its promise")
+		}
+	})
+}

@@ -69,7 +69,7 @@ func (t *leaseTracker) reset(id lease.ID, respond reply[int64]) {
 			if err != nil {
 				respond(0, err)
 			} else {
-				t.renew(id, respond)
+				t.renew(id, lease.Observation{}, respond)
 			}
 		}
 	})

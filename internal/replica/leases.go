@@ -28,7 +28,12 @@ const (
 // lease.ErrNotFound, as for an unknown lease. If the revocation does not happen in time, for
 // example because an alarm blocks it, Renew returns ErrTimeout.
 func (r *Replica) Renew(ctx context.Context, id lease.ID) (ttl int64, err error) {
-	return callLoop(ctx, r, func(l *loop, reply reply[int64]) { l.leases.renew(id, reply) })
+	return r.RenewObserved(ctx, id, lease.Observation{})
+}
+
+// RenewObserved is like Renew, but does not wait for the applier if another member has already applied the grant.
+func (r *Replica) RenewObserved(ctx context.Context, id lease.ID, seen lease.Observation) (ttl int64, err error) {
+	return callLoop(ctx, r, func(l *loop, reply reply[int64]) { l.leases.renew(id, seen, reply) })
 }
 
 // RenewNow renews leases in order, and stops at the first that cannot be renewed immediately, for
@@ -247,11 +252,14 @@ func (t *leaseTracker) failUnknown(c *leaseCall, view *state.View) {
 // renew renews a lease. It waits for the applier only if the lease is unknown or has a checkpoint.
 // Otherwise every renewal would wait on a leader with a slow disk, whose applied index is always
 // behind its commit index.
-func (t *leaseTracker) renew(id lease.ID, respond reply[int64]) {
+func (t *leaseTracker) renew(id lease.ID, seen lease.Observation, respond reply[int64]) {
 	t.start(func(c *leaseCall) {
 		view := t.member.View()
 		found, known := view.Leases.Lease(id)
 		switch {
+		case !known && seen.Term == view.Term && seen.Index > view.Applied:
+			t.renewUnapplied(c, seen.TTL, respond)
+			return
 		case !known:
 			t.failUnknown(c, view)
 			return
@@ -272,6 +280,19 @@ func (t *leaseTracker) renew(id lease.ID, respond reply[int64]) {
 			respond(ttl, nil)
 		}
 	}, func(err error) { respond(0, err) })
+}
+
+// renewUnapplied renews a lease whose grant is committed in this leader's term, but not applied here. There is no
+// deadline to extend: the full TTL begins when this member applies the grant, or when a later leader is promoted.
+// A grant of a later term would not do, because its TTL may have begun already.
+func (t *leaseTracker) renewUnapplied(c *leaseCall, granted int64, respond reply[int64]) {
+	ttl := t.confirmation.promise(t.now, granted)
+	if ttl == 0 {
+		t.awaitConfirmation(c)
+		return
+	}
+	t.metrics.renewed.Inc()
+	respond(ttl, nil)
 }
 
 func (t *leaseTracker) remaining(id lease.ID, respond reply[time.Duration]) {
@@ -337,7 +358,7 @@ func (t *leaseTracker) leasesChanged(changes []state.LeaseChange) {
 		t.deadlines.Schedule(c.Lease, now)
 		if at, _ := t.deadlines.Deadline(id); c.Lease.Remaining > 0 && at.Sub(now) > seconds(c.Lease.Remaining) {
 			// The lease has been renewed since the checkpoint was made. etcd
-			// may forward a checkpoint after they have lost leadership.
+			// may forward a checkpoint after it has lost leadership.
 			t.reset(id, func(int64, error) {})
 		}
 	}

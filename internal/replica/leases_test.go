@@ -168,7 +168,7 @@ func TestNewLeaderKeepsRunningWhileItBuildsDeadlines(t *testing.T) {
 			if _, ok := rn.tryRenew(7); ok {
 				t.Error("a lease is renewed that has no deadline yet")
 			}
-			rn.renew(7, func(renewed int64, err error) {
+			rn.renew(7, lease.Observation{}, func(renewed int64, err error) {
 				ttl = renewed
 				answer(struct{}{}, err)
 			})

@@ -18,6 +18,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
 
 	"kvd/internal/base/clock"
 	"kvd/internal/testkit"
@@ -155,6 +156,28 @@ func TestSlowLeaderStaysUntilTheOperatorFollowsTheDoctor(t *testing.T) {
 	}
 	target, _, _ := strings.Cut(advice, " to ")
 	c.awaitKvctl(0, "move-leader"+target, "Leadership transferred")
+}
+
+// The leader's sync lasts until the test ends, so a renewal that waited for it would succeed only after a failover.
+func TestANewLeaseIsRenewedAtEveryMemberWhileTheLeaderSyncs(t *testing.T) {
+	t.Parallel()
+	c, filter := slowSyncs(t, oracle.Kvd(t), 3, electionFlag(longElection)...)
+	c.lead(0)
+	c.putKeys(0, "k", 1)
+	conns := []*grpc.ClientConn{c.Dial(0), c.Dial(1), c.Dial(2)}
+	filter.slow(".wal", time.Hour)
+	granted := testkit.Value(pb.NewLeaseClient(conns[1]).LeaseGrant(t.Context(), &pb.LeaseGrantRequest{TTL: 600}))(t)
+	var renewals sync.WaitGroup
+	for i, conn := range conns {
+		stream := testkit.Value(pb.NewLeaseClient(conn).LeaseKeepAlive(t.Context()))(t)
+		testkit.Must(t, stream.Send(&pb.LeaseKeepAliveRequest{ID: granted.ID}))
+		renewals.Go(func() {
+			if r, err := stream.Recv(); r.GetTTL() <= 0 || r.GetHeader().GetRaftTerm() != granted.Header.RaftTerm {
+				t.Errorf("member %d: %v, %v; want a renewal without an election", i, r, err)
+			}
+		})
+	}
+	renewals.Wait()
 }
 
 func TestNothingCountsOnAMemberWithAHungDisk(t *testing.T) {

@@ -7,9 +7,11 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"strconv"
 	"strings"
 
 	"kvd/internal/cluster/restart/rolling"
+	"kvd/internal/state/lease"
 	"kvd/internal/state/member"
 )
 
@@ -97,6 +99,27 @@ func HandlePins(mux *http.ServeMux, pin func(leader member.ID)) {
 		}
 		pin(id)
 	})
+}
+
+// leasePath is where a member tells whether it has the lease whose ID follows.
+const leasePath = "/kvd/lease/"
+
+// ObserveLease asks a member whether it has a lease. The error wraps errors.ErrUnsupported if it lacks the endpoint.
+func (c *Client) ObserveLease(ctx context.Context, at member.Member, id lease.ID) (seen lease.Observation, err error) {
+	body, err := c.kvdRequest(ctx, http.MethodGet, at, leasePath+strconv.FormatInt(int64(id), 10), nil)
+	if err == nil {
+		err = json.Unmarshal(body, &seen)
+	}
+	return seen, err
+}
+
+func (q *queries) observeLease(w http.ResponseWriter, r *http.Request) {
+	id, err := strconv.ParseInt(r.PathValue("id"), 10, 64)
+	if err != nil {
+		http.Error(w, err.Error(), http.StatusBadRequest)
+		return
+	}
+	writeJSON(w, http.StatusOK, q.ObserveLease(lease.ID(id)))
 }
 
 // memberStatusPath is the endpoint at which a member returns its MemberStatus. etcd lacks it.

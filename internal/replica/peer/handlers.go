@@ -60,6 +60,7 @@ func (q *queries) routes(mux *http.ServeMux) {
 		"/version":           {q.versions, q.Versions != nil},
 		"/downgrade/enabled": {q.downgrade, q.Downgrade != nil},
 		memberStatusPath:     {q.memberStatus, q.MemberStatus != nil},
+		leasePath + "{id}":   {q.observeLease, q.ObserveLease != nil},
 		restartPath:          {q.restart, q.Restarts != nil},
 		tokensInUsePath:      {q.tokensInUse, q.TokensInUse != nil},
 	} {

@@ -154,6 +154,7 @@ type Handlers struct {
 	// ErrBehind if that times out.
 	Renew        func(ctx context.Context, id lease.ID) (ttl int64, err error)
 	TimeToLive   func(ctx context.Context, id lease.ID, keys bool) (*pb.LeaseTimeToLiveResponse, error)
+	ObserveLease func(id lease.ID) lease.Observation // must not block
 	Restarts     Restarts
 	MemberStatus func() MemberStatus
 	// Side receives the sender's side of a possible split brain, and returns this member's. It must

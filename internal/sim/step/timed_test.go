@@ -191,3 +191,13 @@ func (p timedPeers) Renew(ctx context.Context, urls []string, id lease.ID) (int6
 	}
 	return leader.api.RenewLocal(ctx, id)
 }
+
+func (p timedPeers) ObserveLease(ctx context.Context, at member.Member, id lease.ID) (lease.Observation, error) {
+	i := slices.IndexFunc(p.cluster.members, func(m *timedMember) bool { return peerURL(m.id) == at.PeerURLs[0] })
+	other := p.cluster.members[i]
+	if s := other.stages.Load(); s.mute || s.deaf {
+		<-ctx.Done()
+		return lease.Observation{}, ctx.Err()
+	}
+	return other.api.ObserveLease(id), nil
+}
