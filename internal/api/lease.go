@@ -4,11 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync/atomic"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/replica"
 	"kvd/internal/state"
 	"kvd/internal/state/auth"
 	"kvd/internal/state/lease"
@@ -21,7 +21,7 @@ type leases struct {
 	commands *proposer
 	open     *openCalls
 	peers    Peers
-	ids      *replica.IDs
+	lastID   atomic.Uint64 // see newLeaseID
 
 	renewalSlots chan struct{} // semaphore; see maxConcurrentRenewals
 }
@@ -62,10 +62,11 @@ func (l *leases) prepareGrant(ctx context.Context, id, ttl int64) (*state.Reques
 
 // newLeaseID returns a new lease ID. The ID is chosen before the command is proposed, because
 // applying a command must give the same result on all members. IDs increase, so new leases are
-// stored next to each other.
+// stored next to each other. They start at a random value, because two members can share the parts of their
+// IDs and start times from which etcd derives them.
 func (l *leases) newLeaseID() int64 {
 	for {
-		if id := int64(l.ids.Next() &^ (1 << 63)); id != 0 {
+		if id := int64(l.lastID.Add(1) &^ (1 << 63)); id != 0 {
 			return id
 		}
 	}

@@ -107,7 +107,6 @@ func (o *operator) bootstrap() {
 	}
 	o.clusterToken = "simulated"
 	if o.setup.CollidingIDs {
-		o.count(plan.MemberIDsCollide)
 		o.clusterToken = collidingToken(o.hosts[0].url(2380), o.hosts[1].url(2380))
 	}
 	for _, h := range o.hosts {

@@ -191,7 +191,6 @@ const (
 	LinksLosePackets     = "links lose packets"
 	SnapshotCannotDial   = "a member needs a snapshot, and new connections fail"
 	LearnersAreAmbiguous = "autopilot cannot tell which learner belongs to a lost voter"
-	MemberIDsCollide     = "two member IDs end in the same 16 bits"
 	ClustersAreUnrelated = "the other cluster has another ID, and none of this one's hosts"
 	SurvivorHasMoved     = "they have just started, and list its old address"
 )

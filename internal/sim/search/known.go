@@ -25,7 +25,6 @@ func knownFaults() []knownFault {
 		{"Slow disks with a broken link", badLeader, []string{plan.SlowClusterLacksLink}},
 		{"Snapshot without new connections", stalls + plan.SnapshotCannotDial, nil},
 		{"Healthy despite packet loss", timesOut + plan.LinksLosePackets, nil},
-		{"Equal lease IDs", "a grant of lease 0 with error .*lease already exists", []string{plan.MemberIDsCollide}},
 		{"Unreported split after a restore", "^split unreported: .*" + plan.ClustersAreUnrelated, nil},
 		{"Old members after an address change", "^" + string(plan.SecondCluster) + ": .*" + plan.SurvivorHasMoved, nil},
 		{"Idle spare", "^mechanism did harm: a spare stayed idle .* without auto-rejoin", []string{plan.LearnersAreAmbiguous}},
