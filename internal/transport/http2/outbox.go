@@ -123,9 +123,16 @@ func (o *outbox) dequeue() *Stream {
 	return nil
 }
 
-// appendQueuedData appends a DATA frame with as much of a stream's queue as fits.
+// appendQueuedData appends a DATA frame with as much of the stream's first queued Response as fits.
+// The frame never extends into the next Response, because some gRPC clients decode only one message
+// per frame.
 func (o *outbox) appendQueuedData(s *Stream) {
-	n := int(min(int64(s.unsent), maxFrame, s.sendWindow, o.sendWindow))
+	limit := int(min(maxFrame, s.sendWindow, o.sendWindow))
+	n := -s.offset
+	for i := 0; n < limit && s.queue[i] != nil; i++ {
+		n += s.queue[i].Len()
+	}
+	n = min(n, limit)
 	o.grow(n)
 	o.buf = appendFrameHeader(o.buf, n, http2.FrameData, 0, s.id)
 	s.sendWindow -= int64(n)
@@ -144,6 +151,9 @@ func (o *outbox) appendQueuedData(s *Stream) {
 		s.offset = 0
 		s.queue[0].Free()
 		s.queue[0] = nil
+		s.queue = s.queue[1:]
+	}
+	if s.queue[0] == nil {
 		s.queue = s.queue[1:]
 	}
 	if len(s.queue) == 0 {

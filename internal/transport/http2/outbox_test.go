@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"golang.org/x/net/http2"
 	"golang.org/x/net/http2/hpack"
 	"google.golang.org/grpc/mem"
 
@@ -142,4 +143,34 @@ func TestOverBudgetDropsResponsesOnlyAboveTheFairShare(t *testing.T) {
 			t.Errorf("a small response has %d bytes", len(got))
 		}
 	})
+}
+
+// parts responds with several messages.
+type parts struct{ blob }
+
+func (p *parts) Run() (finished bool) {
+	p.Send(&Response{Header: []hpack.HeaderField{{Name: ":status", Value: "200"}}})
+	for _, size := range []int{10, 20, 2*maxFrame + 30, 40} {
+		p.Send(&Response{Head: []byte{0}, Data: mem.BufferSlice{mem.SliceBuffer(make([]byte, size-1))}})
+	}
+	p.Send(&Response{Last: true})
+	return false
+}
+
+func TestQueuedMessagesDoNotShareAFrame(t *testing.T) {
+	o := echoOptions()
+	o.New = func(any) Exchange { return &parts{} }
+	_, address := serveTCP(t, o)
+	c := dial(t, address)
+	c.ok(c.WriteSettings(http2.Setting{ID: http2.SettingInitialWindowSize, Val: 0}))
+	c.request(1, "/", true)
+	await[*http2.MetaHeadersFrame](c)
+	c.allow(1, 1<<20)
+	var sizes []int
+	for f := await[*http2.DataFrame](c); !f.StreamEnded(); f = await[*http2.DataFrame](c) {
+		sizes = append(sizes, len(f.Data()))
+	}
+	if want := []int{10, 20, maxFrame, maxFrame, 30, 40}; !slices.Equal(sizes, want) {
+		t.Errorf("got frames of %v bytes, want %v", sizes, want)
+	}
 }

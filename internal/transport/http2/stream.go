@@ -37,9 +37,9 @@ type Stream struct {
 	dataEnd      bool // if there is no trailer, an empty DATA frame ends the stream
 	endsRequest  bool // see Response.EndsRequest
 
-	unsent         int // bytes in queue
-	droppable      int // bytes that a Droppable response has added to queue
-	queue          []mem.Buffer
+	unsent         int                 // bytes in queue
+	droppable      int                 // bytes that a Droppable response has added to queue
+	queue          []mem.Buffer        // nil follows the data of each Response
 	offset         int                 // bytes of the first buffer that have been sent
 	trailer        []hpack.HeaderField // sent after the queue
 	queuedForWrite bool                // the stream is in outbox.readyStreams
@@ -156,6 +156,7 @@ func (s *Stream) queueData(n int, resp *Response) {
 			b.Free()
 		}
 	}
+	s.queue = append(s.queue, nil)
 	s.unsent += n
 	s.conn.out.unsent += n
 	if resp.Droppable {
