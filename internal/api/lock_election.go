@@ -245,15 +245,13 @@ func (o *observer) follow(span mvcc.Span, rev int64, visit func(rev int64, e *mv
 // eachEvent passes the events of a message to the callback until the callback reports that it is
 // done.
 func eachEvent(m *watch.Message, visit func(rev int64, e *mvccpb.Event) (done bool, err error)) (done bool, err error) {
-	for _, piece := range m.Pieces {
-		r := &pb.WatchResponse{}
-		if err := proto.Unmarshal(piece, r); err != nil {
-			return false, err
-		}
-		for _, e := range r.Events {
-			if done, err := visit(m.Revision, e); done || err != nil {
-				return done, err
-			}
+	r := &pb.WatchResponse{}
+	if err := proto.Unmarshal(m.Encoded, r); err != nil {
+		return false, err
+	}
+	for _, e := range r.Events {
+		if done, err := visit(m.Revision, e); done || err != nil {
+			return done, err
 		}
 	}
 	return false, nil

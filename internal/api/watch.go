@@ -30,7 +30,6 @@ type watches struct {
 	budget    *admission.RangeBudget    // provides the memory for large revisions
 	responses *admission.ResponseBudget // counts the responses queued on connections
 	senders   rpc.SendPool              // shared by all streams
-	lastSent  atomic.Pointer[lastEvents]
 	shares    watcherShares
 }
 
@@ -69,7 +68,8 @@ type watchStream struct {
 	sent        chan error  // receives the error that stopped sending; buffered
 
 	// The sender that is currently serving the stream owns the remaining fields.
-	stopped bool // sending has failed
+	stopped bool       // sending has failed
+	small   smallReply // reused by queueEvents
 	// watchers that requested progress notifications; true if no event was sent in this interval
 	idle map[*watch.Watcher]bool
 	// withholding counts the watchers whose events have been dropped for lack of permission, and
@@ -335,12 +335,12 @@ func (w *watchStream) sendMessage(m *watch.Message) error {
 		if m.Large != nil {
 			return w.sendLarge(r, m)
 		}
-		if limit := w.watches.o.MaxRequestBytes + requestOverhead; t.fragment && m.Count > 1 && r.size()+m.Bytes >= limit {
-			return w.sendFragments(&r, m.Pieces, limit)
+		if limit := w.watches.o.MaxRequestBytes + requestOverhead; t.fragment && m.Count > 1 && r.size()+len(m.Encoded) >= limit {
+			return w.sendFragments(&r, m.Encoded, limit)
 		}
-		return w.queue(w.watches.encodeEvents(&r, m.Pieces))
+		return w.queueEvents(&r, m.Encoded)
 	}
-	return w.queue(r.encode(m.Pieces))
+	return w.queue(r.encode(nil))
 }
 
 // trackWithheld updates w.withholding for a watcher's next message.

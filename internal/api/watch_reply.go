@@ -3,7 +3,6 @@ package api
 import (
 	"errors"
 	"fmt"
-	"slices"
 
 	"google.golang.org/grpc/mem"
 
@@ -57,26 +56,38 @@ func (r *watchReply) encode(events [][]byte) *rpc.Message {
 	return &rpc.Message{Data: out}
 }
 
-// lastEvents caches the most recently encoded response with events. Watchers of the same keys
-// receive the same events in succession, usually under the same watch ID.
-type lastEvents struct {
+// smallReply implements rpc.Encoder for a response with at most joinBytes of events.
+type smallReply struct {
 	watchReply
-	events  [][]byte
-	encoded *rpc.Message
+	events  []byte
+	written int // bytes written by the last AppendTo
 }
 
-// encodeEvents is like encode, but reuses the previous response if it is identical.
-func (w *watches) encodeEvents(r *watchReply, events [][]byte) *rpc.Message {
-	if l := w.lastSent.Load(); l != nil && l.watchReply == *r && slices.EqualFunc(l.events, events, sameMemory) {
-		return l.encoded
+func (r *smallReply) Size() int { return watchHeadBytes + len(r.events) }
+
+func (r *smallReply) AppendTo(b []byte) []byte {
+	before := len(b)
+	b = append(r.append(b), r.events...)
+	r.written = len(b) - before
+	return b
+}
+
+// queueEvents is like queue, for a response with events. It encodes a small one directly into the
+// connection's write buffer, because each event needs a response for each of its watchers.
+func (w *watchStream) queueEvents(r *watchReply, events []byte) error {
+	if len(events) > joinBytes {
+		return w.queue(r.encode([][]byte{events}))
 	}
-	l := &lastEvents{*r, slices.Clone(events), r.encode(events)}
-	w.lastSent.Store(l)
-	return l.encoded
+	w.stall.Begin()
+	defer w.stall.End()
+	w.small = smallReply{watchReply: *r, events: events}
+	if err := w.call.stream.QueueEncoded(&w.small); err != nil {
+		return err
+	}
+	w.call.sent.Add(1)
+	w.watches.countSent(w.call.account, w.small.written)
+	return nil
 }
-
-// sameMemory reports whether two non-empty slices refer to the same memory.
-func sameMemory(a, b []byte) bool { return len(a) == len(b) && &a[0] == &b[0] }
 
 func (r *watchReply) size() int {
 	var head [watchHeadBytes]byte
@@ -104,8 +115,8 @@ func appendHeader(b []byte, h state.Header) []byte {
 
 // sendFragments sends a response in fragments that stay below limit bytes. Each fragment contains at
 // least one event.
-func (w *watchStream) sendFragments(r *watchReply, pieces [][]byte, limit int) error {
-	events := splitEvents(pieces)
+func (w *watchStream) sendFragments(r *watchReply, encoded []byte, limit int) error {
+	events := splitEvents(encoded)
 	r.fragment = true
 	for len(events) > 0 {
 		n := 1
@@ -124,16 +135,14 @@ func (w *watchStream) sendFragments(r *watchReply, pieces [][]byte, limit int) e
 }
 
 // splitEvents splits concatenated events fields into individual fields.
-func splitEvents(pieces [][]byte) [][]byte {
+func splitEvents(encoded []byte) [][]byte {
 	var events [][]byte
-	for _, p := range pieces {
-		r := wire.Read(p)
-		for r.Next() {
-			events = append(events, r.Raw())
-		}
-		if r.Err() != nil {
-			panic("api: cannot decode encoded events") // This process encoded them.
-		}
+	r := wire.Read(encoded)
+	for r.Next() {
+		events = append(events, r.Raw())
+	}
+	if r.Err() != nil {
+		panic("api: cannot decode encoded events") // This process encoded them.
 	}
 	return events
 }

@@ -75,7 +75,7 @@ func (h *Hub) nextAlone(class *lagClass) *Watcher {
 	}
 }
 
-// catchUpAlone queues the next message of history for a watcher. It returns the cost; see history.
+// catchUpAlone queues the next part of the history for a watcher. It returns the cost; see history.
 func (h *Hub) catchUpAlone(w *Watcher) (cost int) {
 	view := h.source()
 	read := h.readHistory(view, w, aloneSkips)
@@ -98,11 +98,11 @@ func (h *Hub) catchUpAlone(w *Watcher) (cost int) {
 
 // history is the result of reading history for a watcher.
 type history struct {
-	batch  batch // empty if there are no events
-	next   int64 // first revision that was not read
-	cost   int   // mvcc.EventResult.Cost plus the encoded bytes
-	sparse bool  // see mvcc.EventResult
-	err    error
+	batches []batch // empty if there are no events
+	next    int64   // first revision that was not read
+	cost    int     // mvcc.EventResult.Cost plus the encoded bytes
+	sparse  bool    // see mvcc.EventResult
+	err     error
 }
 
 // deliverHistory queues history for a watcher that the calling worker owns. It returns true if the
@@ -120,7 +120,11 @@ func (h *Hub) deliverHistory(w *Watcher, read *history) (isBehind bool) {
 		h.cancelFailed(w, read.err)
 		return false
 	}
-	if bytes := read.batch.cost(); bytes > 0 {
+	bytes := 0
+	for i := range read.batches {
+		bytes += read.batches[i].cost()
+	}
+	if bytes > 0 {
 		w.nextBytes = int32(min(bytes, guaranteedBytes+1))
 		if w.sink.blockIfFull(w) || h.budget.blockIfOverdrawn(w) {
 			return false
@@ -129,7 +133,7 @@ func (h *Hub) deliverHistory(w *Watcher, read *history) (isBehind bool) {
 		if overdraft {
 			h.budget.overdrawn[w.sink.owner] = struct{}{}
 		}
-		w.sink.pushHistory(w, &read.batch, read.next-1, overdraft)
+		w.sink.pushHistory(w, read.batches, overdraft)
 	}
 	if read.next > w.next {
 		w.next = read.next
@@ -163,18 +167,19 @@ func (h *Hub) queueLocked(w *Watcher, isSparse bool) {
 	h.moreUnsynced.Signal()
 }
 
-// historyQuery returns the query for one message of history.
+// historyQuery returns the query for as much history as fits into one message.
 func (h *Hub) historyQuery(span mvcc.Span, from int64) mvcc.EventQuery {
+	bytes := h.budget.historyBytes(&h.options)
 	return mvcc.EventQuery{
 		Span:          span,
 		From:          mvcc.Revision{Main: from},
-		Revisions:     h.options.MessageRevisions,
-		Bytes:         h.budget.historyBytes(&h.options),
+		Revisions:     min(h.options.MessageRevisions, 1+bytes/messageOverhead), // Each may need its own message.
+		Bytes:         bytes,
 		RevisionBytes: h.budget.encoderLimit(&h.options),
 	}
 }
 
-// readHistory reads at most one message of history for w. For skips, see mvcc.EventQuery.
+// readHistory reads the next part of the history for w. For skips, see mvcc.EventQuery.
 func (h *Hub) readHistory(view *mvcc.View, w *Watcher, skips int) history {
 	if w.next > view.Revision() {
 		return history{next: w.next}
@@ -203,9 +208,9 @@ func (h *Hub) readHistory(view *mvcc.View, w *Watcher, skips int) history {
 	tooLargeToRead := len(revisions) == 0 && result.Next.Sub > 0
 	switch {
 	case n > 0:
-		read.batch = enc.batch(all[:n], w.spec.PrevKV)
+		read.batches = enc.historyBatches(all[:n], w.spec.PrevKV, w.mayMerge(view.Revision()), read.next)
 	case len(all) > 0 || tooLargeToRead:
-		read.batch = largeBatch(w, read.next)
+		read.batches = []batch{largeBatch(w, read.next)}
 		read.next++
 	}
 	read.cost += q.RevisionBytes - enc.remaining
@@ -221,7 +226,7 @@ func wholeRevisions(r mvcc.EventResult) []*mvcc.RevisionEvents {
 }
 
 func largeBatch(w *Watcher, rev int64) batch {
-	return batch{first: rev, last: rev, revisions: 1, large: &Large{watcher: w, next: mvcc.Revision{Main: rev}}}
+	return batch{revision: rev, large: &Large{watcher: w, next: mvcc.Revision{Main: rev}}}
 }
 
 // cancelFailed cancels a watcher whose history cannot be read.

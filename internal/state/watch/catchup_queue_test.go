@@ -67,8 +67,12 @@ func TestWatcherBecomesSyncedAlthoughEveryReadIsOvertaken(t *testing.T) {
 			k.expectSyncedWithin(2, w)
 			k.distribute()
 			k.expect(s, Created, w)
-			if m := k.expect(s, Events, w); m.Count != writes {
-				t.Errorf("got %d events for %d writes", m.Count, writes)
+			events := 0
+			for m := s.Take(); m != nil; m = s.Take() {
+				events += m.Count
+			}
+			if events != writes {
+				t.Errorf("got %d events for %d writes", events, writes)
 			}
 		})
 	}

@@ -228,7 +228,11 @@ func (s *sharedScan) deliver(g *group, enc *encoder, maxBytes int) {
 // deliverMessage queues a group's remaining events before revision next, and removes the watchers
 // that the scan no longer owns afterward.
 func (s *sharedScan) deliverMessage(g *group, enc *encoder, matched []int32, next int64) {
-	var b batch
+	var (
+		batches []batch
+		events  int // number of events in batches
+		merged  bool
+	)
 	staying := g.watchers[:0]
 	for _, w := range g.watchers {
 		wanted := enc.eventsFrom(matched, w.next)
@@ -237,11 +241,13 @@ func (s *sharedScan) deliverMessage(g *group, enc *encoder, matched []int32, nex
 			staying = append(staying, w)
 			continue
 		}
-		if len(wanted) != len(b.matched) {
-			b = enc.batch(wanted, g.prevKV)
+		w.next = enc.revision(wanted[0])
+		if merge := w.mayMerge(enc.view.Revision()); len(wanted) != events || merge != merged {
+			batches = enc.historyBatches(wanted, g.prevKV, merge, next)
+			events = len(wanted)
+			merged = merge
 		}
-		w.next = b.first
-		if s.hub.deliverHistory(w, &history{batch: b, next: next}) {
+		if s.hub.deliverHistory(w, &history{batches: batches, next: next}) {
 			staying = append(staying, w)
 		} else if next <= s.until {
 			s.hasDropped = true

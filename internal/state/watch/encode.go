@@ -11,15 +11,15 @@ import (
 // that they can be appended to the other fields of any response.
 const eventsField = 11
 
-// batch holds the encoded events of one or more whole revisions. It is immutable, and is shared by
-// all watchers that want exactly these events.
+// batch holds the encoded events of one message, in whole revisions. It is immutable, and is shared
+// by all watchers that want exactly these events.
 type batch struct {
-	matched     []int32 // indexes into encoder.events
-	first, last int64   // first and last revision
-	revisions   int
-	count       int    // number of events
-	bytes       []byte // WatchResponse.events fields
-	large       *Large // if not nil, replaces bytes and represents one revision
+	// revision is for the response header. The watcher must have all events up to it after this
+	// batch, because some clients resume from the header's revision.
+	revision int64
+	count    int    // number of events
+	bytes    []byte // WatchResponse.events fields
+	large    *Large // if not nil, replaces bytes and represents one revision
 }
 
 // cost returns the bytes that the batch is charged in a sink. A Large uses almost no memory, but
@@ -28,7 +28,7 @@ func (b *batch) cost() int {
 	if b.large != nil {
 		return smallMessageBytes
 	}
-	return len(b.bytes)
+	return len(b.bytes) + messageOverhead
 }
 
 // encoder caches two encodings of each event: one with the previous key-value pair and one without.
@@ -137,7 +137,7 @@ func prevKV(view *mvcc.View, e *mvcc.Event, log *slog.Logger) []byte {
 func (enc *encoder) fitting(matched []int32, previous bool, maxBytes int) int {
 	bytes, whole := 0, 0
 	for at, i := range matched {
-		if at > 0 && enc.events[i].Revision().Main != enc.events[matched[at-1]].Revision().Main {
+		if at > 0 && enc.revision(i) != enc.revision(matched[at-1]) {
 			whole = at
 		}
 		encoded := enc.event(i, previous)
@@ -152,21 +152,11 @@ func (enc *encoder) fitting(matched []int32, previous bool, maxBytes int) int {
 // batch builds a batch from the matched events. There must be at least one, and enc.fitting must have
 // reported that they fit. Batches that contain the same single event share its bytes.
 func (enc *encoder) batch(matched []int32, previous bool) batch {
-	first := enc.events[matched[0]]
-	last := enc.events[matched[len(matched)-1]]
-	b := batch{
-		matched: matched,
-		first:   first.Revision().Main,
-		last:    last.Revision().Main,
-	}
-	size, rev := 0, int64(0)
+	b := batch{revision: enc.revision(matched[len(matched)-1])}
+	size := 0
 	for _, i := range matched {
 		size += len(enc.event(i, previous))
 		b.count += max(enc.bulk[i].count, 1)
-		if r := enc.events[i].Revision().Main; r != rev {
-			b.revisions++
-			rev = r
-		}
 	}
 	if len(matched) == 1 {
 		b.bytes = enc.event(matched[0], previous)
@@ -178,6 +168,25 @@ func (enc *encoder) batch(matched []int32, previous bool) batch {
 	}
 	return b
 }
+
+// historyBatches is like batch, for all of a watcher's remaining events before revision next. It
+// returns one batch if merge is true, and otherwise one for each revision.
+func (enc *encoder) historyBatches(matched []int32, previous, merge bool, next int64) (batches []batch) {
+	if merge {
+		b := enc.batch(matched, previous)
+		b.revision = next - 1
+		return []batch{b}
+	}
+	for len(matched) > 0 {
+		later := enc.eventsFrom(matched, enc.revision(matched[0])+1)
+		batches = append(batches, enc.batch(matched[:len(matched)-len(later)], previous))
+		matched = later
+	}
+	return batches
+}
+
+// revision returns the main revision of event i.
+func (enc *encoder) revision(i int32) int64 { return enc.events[i].Revision().Main }
 
 // allEvents returns the indexes of all events.
 func (enc *encoder) allEvents() []int32 {
@@ -191,7 +200,7 @@ func (enc *encoder) allEvents() []int32 {
 // eventsFrom returns the matched events that belong to revision rev or later.
 func (enc *encoder) eventsFrom(matched []int32, rev int64) []int32 {
 	for at, i := range matched {
-		if enc.events[i].Revision().Main >= rev {
+		if enc.revision(i) >= rev {
 			return matched[at:]
 		}
 	}

@@ -170,6 +170,21 @@ func (k *keyspace) expect(s *Sink, kind Kind, of *Watcher) *Message {
 	return m
 }
 
+// expectRevisions expects one message for each of the revisions, and returns their events.
+func (k *keyspace) expectRevisions(s *Sink, of *Watcher, revisions ...int64) (all []*mvccpb.Event) {
+	k.t.Helper()
+	for _, rev := range revisions {
+		m := k.expect(s, Events, of)
+		events := k.decode(m)
+		first, last := events[0].Kv.ModRevision, events[len(events)-1].Kv.ModRevision
+		if first != rev || last != rev || m.Revision != rev {
+			k.t.Fatalf("got revisions %d to %d with %d in the header, want only %d", first, last, m.Revision, rev)
+		}
+		all = append(all, events...)
+	}
+	return all
+}
+
 // settle waits until the hub has distributed all events, or is idle because they have no watchers.
 func (k *keyspace) settle() {
 	k.t.Helper()
@@ -193,14 +208,10 @@ func (k *keyspace) decode(m *Message) []*mvccpb.Event {
 	if m.Large != nil {
 		return k.decodeLarge(m.Large, 100)
 	}
-	var b []byte
-	for _, p := range m.Pieces {
-		b = append(b, p...)
-	}
 	r := &pb.WatchResponse{}
-	testkit.Must(k.t, proto.Unmarshal(b, r))
-	if len(b) != m.Bytes || len(r.Events) != m.Count {
-		k.t.Fatalf("message of %d bytes and %d events says %d and %d", len(b), len(r.Events), m.Bytes, m.Count)
+	testkit.Must(k.t, proto.Unmarshal(m.Encoded, r))
+	if len(r.Events) != m.Count {
+		k.t.Fatalf("message of %d events says %d", len(r.Events), m.Count)
 	}
 	return r.Events
 }
@@ -214,7 +225,10 @@ func (k *keyspace) decodeLarge(l *Large, most int) (events []*mvccpb.Event) {
 		}
 		if p.Count > 0 {
 			b := testkit.Value(l.Encode(k.t.Context(), p))(k.t)
-			events = append(events, k.decode(&Message{Pieces: [][]byte{b}, Bytes: p.Bytes, Count: p.Count})...)
+			if len(b) != p.Bytes {
+				k.t.Fatalf("a part of %d bytes says %d", len(b), p.Bytes)
+			}
+			events = append(events, k.decode(&Message{Encoded: b, Count: p.Count})...)
 		}
 	}
 	return events

@@ -47,8 +47,8 @@ func TestLargeRevisionIsNotQueuedInSink(t *testing.T) {
 			k.put("a", "after")
 			k.expect(s, Created, w)
 			m := k.expect(s, Events, w)
-			if m.Large == nil || len(m.Pieces) > 0 || m.Revision != rev {
-				t.Fatalf("a message of %d bytes at revision %d", m.Bytes, m.Revision)
+			if m.Large == nil || len(m.Encoded) > 0 || m.Revision != rev {
+				t.Fatalf("a message of %d bytes at revision %d", len(m.Encoded), m.Revision)
 			}
 			if c.stored {
 				for range 2000 { // until the deletion is no longer recent

@@ -83,7 +83,7 @@ func (s eagerSink) ProgressWatchers() int {
 }
 
 // NotifyProgress follows the rules of replyToProgress. It also waits until the sink is empty, so at
-// most one notification is queued, and none keeps a slow client's events from sharing a message.
+// most one notification is queued.
 func (s eagerSink) NotifyProgress() (done bool) {
 	h := s.hub
 	if s.notified >= h.distributed {
@@ -101,7 +101,7 @@ func (s eagerSink) NotifyProgress() (done bool) {
 func (s *Sink) hasPending() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.head < len(s.queue) || s.pendingProgress > 0
+	return s.head != nil || s.pendingProgress > 0
 }
 
 // Progress returns the revision up to which all of the watcher's events have been taken from its

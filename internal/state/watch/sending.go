@@ -8,7 +8,7 @@ import (
 
 // minAwaitedSinks is the number of sinks that a distribution must reach before the hub waits for
 // them to finish sending (see awaitSending). With fewer sinks, distributing immediately is cheaper
-// than waiting, and events still accumulate in queued messages.
+// than waiting, and the messages that accumulate in a sink still share a write.
 const minAwaitedSinks = 8
 
 // sendingSinks counts the sinks that are still sending the events of the hub's last distribution.

@@ -8,14 +8,17 @@ import (
 	"sync/atomic"
 )
 
-// maxReplies is the number of replies that may wait in a sink before Throttle blocks.
-const maxReplies = 64
+const (
+	// maxReplies is the number of replies that may wait in a sink before Throttle blocks.
+	maxReplies = 64
+	// messageOverhead is the size of a Message, which is charged in addition to its events.
+	messageOverhead = 96
+)
 
 // Sink is the bounded queue of messages for one client stream, shared by all of the stream's
 // watchers. The hub adds messages and the stream's sender takes them. Neither waits for the other.
 //
-// A message either carries events or is a reply, which is any other Kind. While a watcher's last
-// message is still queued, further events are appended to that message.
+// A message either carries events or is a reply, which is any other Kind.
 type Sink struct {
 	hub        *Hub
 	limit      int                     // Options.SinkBytes
@@ -34,20 +37,15 @@ type Sink struct {
 	closing   bool  // Close was called: no watcher may be added
 
 	mu              sync.Mutex
-	queue           []*Message // the queued messages are queue[head:]
-	head            int
-	bytes           int  // size of the queued events
-	sending         int  // size of the message that Take last returned; charged until the next Take
-	overdrawn       bool // the sink holds its owner's overdraft until it has sent everything
-	replies         int  // number of queued replies
-	queuedProgress  int  // number of those that are Progress messages
-	pendingProgress int  // progress requests that the hub has not replied to yet
-	// epoch is incremented by each message that addresses the whole stream. Events are never
-	// appended to a message of an earlier epoch, because they would overtake a Progress message
-	// that does not cover them.
-	epoch   int
-	blocked []*Watcher // unsynced watchers that wait for free space
-	closed  bool
+	head, tail      *Message   // the queue, linked by Message.next
+	bytes           int        // cost of the queued messages
+	sending         int        // cost of the message that Take last returned; charged until the next Take
+	overdrawn       bool       // the sink holds its owner's overdraft until it has sent everything
+	replies         int        // number of queued replies
+	queuedProgress  int        // number of those that are Progress messages
+	pendingProgress int        // progress requests that the hub has not replied to yet
+	blocked         []*Watcher // unsynced watchers that wait for free space
+	closed          bool
 
 	awaited      bool   // the hub is waiting for this sink to become empty
 	distribution uint32 // see sendingSinks.add
@@ -85,9 +83,8 @@ func (s *Sink) Wake() { s.notify() }
 // Take returns the next message, or nil if there is none. The message belongs to the caller.
 func (s *Sink) Take() *Message {
 	s.mu.Lock()
-	if s.head == len(s.queue) {
-		s.queue = s.queue[:0]
-		s.head = 0
+	m := s.head
+	if m == nil {
 		s.sentLocked()
 		sent := s.sending
 		overdraft := s.overdrawn
@@ -97,17 +94,16 @@ func (s *Sink) Take() *Message {
 		s.hub.release(s, sent, overdraft)
 		return nil
 	}
-	m := s.queue[s.head]
-	s.queue[s.head] = nil
-	s.head++
-	s.bytes -= m.Bytes
+	s.head = m.next
+	if s.head == nil {
+		s.tail = nil
+	}
+	m.next = nil
+	s.bytes -= m.cost
 	sent := s.sending
-	s.sending = m.Bytes
+	s.sending = m.cost
 	if m.Watcher != nil {
 		m.Watcher.queued--
-		if m.Watcher.lastMessage == m {
-			m.Watcher.lastMessage = nil
-		}
 	}
 	if m.Kind == Progress {
 		s.queuedProgress--
@@ -130,8 +126,8 @@ func (s *Sink) Take() *Message {
 	return m
 }
 
-// Recycle returns a message from Take to the sink for reuse. The caller must not use the message or
-// its Pieces slice afterward. The encoded events themselves remain valid.
+// Recycle returns a message from Take to the sink for reuse. The caller must not use the message
+// afterward. The encoded events themselves remain valid.
 func (s *Sink) Recycle(m *Message) {
 	*m = Message{}
 	s.spare.Store(m)
@@ -189,13 +185,13 @@ func (s *Sink) Close() {
 
 	s.mu.Lock()
 	s.closed = true
-	for _, m := range s.queue[s.head:] {
+	for m := s.head; m != nil; m = m.next {
 		h.metrics.countTaken(m)
 	}
 	held := s.bytes + s.sending
 	overdraft := s.overdrawn
-	s.queue = nil
-	s.head = 0
+	s.head = nil
+	s.tail = nil
 	s.blocked = nil
 	s.bytes = 0
 	s.sending = 0
@@ -248,11 +244,6 @@ func (s *Sink) pushReply(m *Message) {
 	if s.closed {
 		return
 	}
-	if m.Watcher == nil {
-		s.epoch++
-	} else {
-		m.Watcher.lastMessage = nil
-	}
 	if m.Kind == Progress {
 		s.queuedProgress++
 	}
@@ -262,15 +253,15 @@ func (s *Sink) pushReply(m *Message) {
 }
 
 func (s *Sink) appendLocked(m *Message) {
-	m.epoch = s.epoch
 	if m.Watcher != nil {
 		m.Watcher.queued++
 	}
-	if s.head > len(s.queue)/2 { // Reclaim the consumed prefix, because a busy client's queue may never become empty.
-		s.queue = slices.Delete(s.queue, 0, s.head)
-		s.head = 0
+	if s.tail == nil {
+		s.head = m
+	} else {
+		s.tail.next = m
 	}
-	s.queue = append(s.queue, m)
+	s.tail = m
 }
 
 // tryPushEvents queues a batch for a synced watcher, and returns false if it does not fit. An empty
@@ -279,65 +270,51 @@ func (s *Sink) appendLocked(m *Message) {
 func (s *Sink) tryPushEvents(w *Watcher, b *batch) (ok, needsWake bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	exceedsLimit := s.bytes > 0 && s.bytes+len(b.bytes) > s.limit
-	if len(s.blocked) > 0 || exceedsLimit || s.hub.budget.needsOverdraft(s.bytes+len(b.bytes)) {
+	bytes := s.bytes + b.cost()
+	exceedsLimit := s.bytes > 0 && bytes > s.limit
+	if len(s.blocked) > 0 || exceedsLimit || s.hub.budget.needsOverdraft(bytes) {
 		return false, false
 	}
-	if s.head == len(s.queue) && !s.awaited && !s.closed {
+	wasEmpty := s.head == nil
+	if wasEmpty && !s.awaited && !s.closed {
 		s.awaited = true
 		s.distribution = s.hub.sending.add()
 	}
-	return true, s.pushEventsLocked(w, b, b.last)
+	s.pushEventsLocked(w, b)
+	return true, wasEmpty
 }
 
-// pushHistory queues a batch for an unsynced watcher, which then has all events up to the given
-// revision. The response header must not carry a newer revision, because some clients resume from
-// the header's revision.
-func (s *Sink) pushHistory(w *Watcher, b *batch, at int64, overdraft bool) {
+// pushHistory queues batches for an unsynced watcher.
+func (s *Sink) pushHistory(w *Watcher, batches []batch, overdraft bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.overdrawn = s.overdrawn || overdraft
-	if s.pushEventsLocked(w, b, at) {
-		s.notify()
+	for i := range batches {
+		s.pushEventsLocked(w, &batches[i])
 	}
+	s.notify()
 }
 
-// pushEventsLocked appends a batch to the watcher's last message if that is still queued and has
-// space. Otherwise it queues a new message.
-func (s *Sink) pushEventsLocked(w *Watcher, b *batch, at int64) (newMessage bool) {
+// pushEventsLocked queues a batch as one message.
+func (s *Sink) pushEventsLocked(w *Watcher, b *batch) {
 	if s.closed {
-		return false
+		return
 	}
-	h := s.hub
-	m := w.lastMessage
-	cost := b.cost()
-	canAppend := m != nil && b.large == nil && m.epoch == s.epoch
-	fits := canAppend && m.revisions+b.revisions <= h.options.MessageRevisions && m.Bytes+cost <= h.options.MessageBytes
-	if !fits {
-		if m = s.spare.Swap(nil); m == nil {
-			m = &Message{}
-		}
-		m.Kind = Events
-		m.Watcher = w
-		m.Pieces = m.inline[:0]
-		w.lastMessage = m
-		newMessage = true
-		s.appendLocked(m)
+	m := s.spare.Swap(nil)
+	if m == nil {
+		m = &Message{}
 	}
-	if b.large != nil {
-		m.Large = b.large
-		w.lastMessage = nil
-	} else {
-		m.Pieces = append(m.Pieces, b.bytes)
-	}
-	m.Bytes += cost
-	m.Count += b.count
-	m.revisions += b.revisions
-	m.Revision = max(m.Revision, at)
-	s.bytes += cost
-	h.budget.queued.Add(int64(cost))
-	h.metrics.pending.Add(float64(b.count))
-	return newMessage
+	m.Kind = Events
+	m.Watcher = w
+	m.Revision = b.revision
+	m.Encoded = b.bytes
+	m.Count = b.count
+	m.Large = b.large
+	m.cost = b.cost()
+	s.appendLocked(m)
+	s.bytes += m.cost
+	s.hub.budget.queued.Add(int64(m.cost))
+	s.hub.metrics.pending.Add(float64(b.count))
 }
 
 // blockIfFull reports whether the sink is too full for an unsynced watcher's history. If so, it
@@ -382,17 +359,15 @@ const (
 // Message is one response to be sent to the client.
 type Message struct {
 	Kind      Kind
+	Eager     bool     // for Progress: it is not the reply to a request
 	Watcher   *Watcher // nil for Progress and Rejected
 	Revision  int64    // revision for the response header; 0 if canceled by a compaction
 	Compacted int64    // for Cancelled: the compacted revision, if the watcher needed an older one
-	Eager     bool     // for Progress: it is not the reply to a request
 	Reason    string   // for Rejected, and for Cancelled after an error
-	Pieces    [][]byte // for Events: encoded WatchResponse.events fields; shared and read-only
-	Count     int      // number of events in Pieces
-	Bytes     int      // size of Pieces, or the nominal cost if Large is set
-	Large     *Large   // for Events: replaces Pieces; nil unless Options.LargeBytes is set
+	Encoded   []byte   // for Events: encoded WatchResponse.events fields; shared and read-only
+	Count     int      // number of events in Encoded
+	Large     *Large   // for Events: replaces Encoded; nil unless Options.LargeBytes is set
 
-	revisions int
-	epoch     int       // Sink.epoch when the message was queued
-	inline    [1][]byte // saves an allocation while Pieces has one element
+	cost int      // see batch.cost; 0 for a reply
+	next *Message // next message in the sink
 }

@@ -13,7 +13,6 @@ package watch
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"log/slog"
 	"runtime"
 	"sync"
@@ -40,8 +39,8 @@ type Options struct {
 	SinkBytes  int // per sink; default 4 MiB
 	TotalBytes int // across all sinks, including events being sent (see budget.go); default 256 MiB
 
-	// MessageRevisions and MessageBytes limit one message. A message always holds at least one
-	// whole revision.
+	// MessageRevisions and MessageBytes limit how much history is read for a watcher at once, and
+	// therefore the size of a message. A message always holds at least one whole revision.
 	MessageRevisions int // default 1000
 	MessageBytes     int // including previous values; default 1 MiB
 
@@ -72,7 +71,8 @@ func (o Options) complete() Options {
 }
 
 // Hub distributes events to all watchers of this member. It delivers each watcher's events in
-// revision order, without gaps or duplicates, and it never blocks the applier.
+// revision order, without gaps or duplicates, and it never blocks the applier. Each message holds one
+// revision, unless Watcher.mayMerge allows more.
 //
 // Events reach a sink on one of two paths. On the live path, Publish queues the events in the
 // inbox, and the hub's goroutine matches them against groups of watchers, encodes them once per
@@ -111,7 +111,7 @@ func (o Options) complete() Options {
 //
 // The exported methods are safe for concurrent use, except that calls of Publish must be
 // serialized. Watcher state changes only under mu. Workers read history without holding it. Only
-// the hub's goroutine uses matchedGroups and toWake.
+// the hub's goroutine uses matchedGroups, toWake and unwokenBytes.
 type Hub struct {
 	options Options
 	source  func() *mvcc.View
@@ -143,8 +143,9 @@ type Hub struct {
 	budget        sinkBudget
 	inbox         inbox
 	sending       sendingSinks
-	matchedGroups []*group // reused by distributeChunk
+	matchedGroups []*group // reused by distributeRevision
 	toWake        []*Sink  // sinks that have received events since wakeSinks
+	unwokenBytes  int      // size of the events that were distributed since wakeSinks
 }
 
 // New creates a hub. Call Run to start it. The function source must return the newest view of the
@@ -218,13 +219,17 @@ func (h *Hub) Run(ctx context.Context) error {
 // once at the end, and earlier only if there are enough events to fill a sink.
 func (h *Hub) distributeAll(publications []publication) {
 	h.sending.reset()
-	bytes := 0
 	for _, p := range publications {
-		h.distribute(p)
-		bytes += p.bytes
-		if bytes > h.options.MessageBytes/4 {
-			h.wakeSinks()
-			bytes = 0
+		for rest := p.events; len(rest) > 0; {
+			n := 1
+			for n < len(rest) && rest[n].Revision().Main == rest[0].Revision().Main {
+				n++
+			}
+			h.distributeRevision(p.view, rest[:n])
+			rest = rest[n:]
+			if h.unwokenBytes > h.options.MessageBytes/4 {
+				h.wakeSinks()
+			}
 		}
 	}
 	h.wakeSinks()
@@ -236,6 +241,7 @@ func (h *Hub) wakeSinks() {
 	}
 	clear(h.toWake)
 	h.toWake = h.toWake[:0]
+	h.unwokenBytes = 0
 }
 
 // idleIfUnused makes the hub idle if there is no watcher and no progress request. Publish then
@@ -260,47 +266,20 @@ func (h *Hub) stop() {
 	h.mu.Unlock()
 }
 
-// distribute passes a publication to the synced watchers.
-func (h *Hub) distribute(p publication) {
+// distributeRevision passes the events of one revision to the synced watchers. It matches them
+// against the groups, and encodes each group's events once.
+func (h *Hub) distributeRevision(view *mvcc.View, events []*mvcc.Event) {
 	h.handover.Lock()
 	defer h.handover.Unlock()
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if p.revision <= h.distributed { // unsyncAll has already left these events to the catch-up workers.
+	rev := events[0].Revision().Main
+	if rev <= h.distributed { // unsyncAll has already left these events to the catch-up workers.
 		return
-	}
-	for rest := p.events; len(rest) > 0; {
-		n := h.chunkLen(rest)
-		h.distributeChunk(p.view, rest[:n])
-		rest = rest[n:]
-	}
-	h.distributed = p.revision
-	h.replyToProgress()
-}
-
-// chunkLen returns how many of the events fit into one message, in whole revisions.
-func (h *Hub) chunkLen(events []*mvcc.Event) int {
-	revisions, bytes := 0, 0
-	for i, e := range events {
-		if i > 0 && e.Revision().Main != events[i-1].Revision().Main {
-			revisions++
-			if revisions == h.options.MessageRevisions || bytes >= h.options.MessageBytes {
-				return i
-			}
-		}
-		bytes += e.Size(nil)
-	}
-	return len(events)
-}
-
-// distributeChunk matches events against the groups of watchers, and encodes and delivers each
-// group's events once.
-func (h *Hub) distributeChunk(view *mvcc.View, events []*mvcc.Event) {
-	if rev := events[0].Revision().Main; rev <= h.distributed {
-		panic(fmt.Sprintf("watch: revision %d published after %d", rev, h.distributed))
 	}
 	enc := encoder{view: view, events: events, logger: h.logger, remaining: h.budget.encoderLimit(&h.options)}
 	for i, e := range events {
+		h.unwokenBytes += e.Size(nil)
 		match := func(g *group) {
 			if !g.wants(e) {
 				return
@@ -319,44 +298,36 @@ func (h *Hub) distributeChunk(view *mvcc.View, events []*mvcc.Event) {
 	for _, g := range h.matchedGroups {
 		enc.span = g.span()
 		enc.bulk = nil
-		for rest := g.matched; len(rest) > 0 && len(g.watchers) > 0; {
-			n := enc.fitting(rest, g.prevKV, h.options.MessageBytes)
-			if n == 0 {
-				// too large to encode here; the workers do it under Options.Processors
-				h.unsyncGroup(g, events[rest[0]].Revision().Main)
-				break
-			}
-			b := enc.batch(rest[:n], g.prevKV)
-			h.deliver(g, &b, &enc)
-			rest = rest[n:]
+		if enc.fitting(g.matched, g.prevKV, 0) > 0 {
+			b := enc.batch(g.matched, g.prevKV)
+			h.deliver(g, &b)
+		} else { // It is too large to encode here. The workers do that under Options.Processors.
+			h.unsyncGroup(g, rev)
 		}
 		g.matched = g.matched[:0]
 	}
 	clear(h.matchedGroups)
 	h.matchedGroups = h.matchedGroups[:0]
+	h.distributed = rev
+	h.replyToProgress()
 }
 
 // deliver appends a batch to the sinks of a group's watchers. A watcher whose sink is full becomes
 // unsynced, and later reads the batch from history.
-func (h *Hub) deliver(g *group, b *batch, enc *encoder) {
+func (h *Hub) deliver(g *group, b *batch) {
 	for i := 0; i < len(g.watchers); i++ {
 		w := g.watchers[i]
-		part := b
-		if w.next > b.first { // The watcher starts at a later revision, or has already read this one from history.
-			if w.next > b.last {
-				continue
-			}
-			later := enc.batch(enc.eventsFrom(b.matched, w.next), g.prevKV)
-			part = &later
+		if w.next > b.revision { // The watcher starts at a later revision, or has already read this one from history.
+			continue
 		}
-		ok, needsWake := w.sink.tryPushEvents(w, part)
+		ok, needsWake := w.sink.tryPushEvents(w, b)
 		if needsWake {
 			h.toWake = append(h.toWake, w.sink)
 		}
 		if ok {
 			continue
 		}
-		w.next = part.first
+		w.next = b.revision
 		h.unsync(w)
 		i-- // leaveGroup has put another watcher at this position
 	}

@@ -28,11 +28,7 @@ func TestWatchCreatedThenEventsInOrder(t *testing.T) {
 		t.Errorf("created at revision %d, want 2", m.Revision)
 	}
 	k.settle()
-	m := k.expect(s, Events, w)
-	events := k.decode(m)
-	if len(events) != 3 || m.Revision != 6 {
-		t.Fatalf("got %v at revision %d, want the events of 3, 5 and 6 in one message", events, m.Revision)
-	}
+	events := k.expectRevisions(s, w, 3, 5, 6)
 	if events[0].PrevKv != nil || string(events[1].PrevKv.GetValue()) != "x" || string(events[2].PrevKv.GetValue()) != "y" {
 		t.Errorf("wrong previous states: %v", events)
 	}
@@ -80,9 +76,7 @@ func TestWatchFromFutureRevision(t *testing.T) {
 	}
 	k.settle()
 	k.expect(s, Created, w)
-	if events := k.decode(k.expect(s, Events, w)); events[0].Kv.ModRevision != 4 || len(events) != 2 {
-		t.Errorf("got %v, want revisions 4 and 5", events)
-	}
+	k.expectRevisions(s, w, 4, 5)
 }
 
 func TestWatchFilters(t *testing.T) {
@@ -326,8 +320,8 @@ func TestMessagesAreBoundedAndCarryTheirLastRevision(t *testing.T) {
 		for last := int64(0); last < view.Revision(); {
 			m := k.expect(s, Events, s.watchers[0])
 			events := k.decode(m)
-			if last = events[len(events)-1].Kv.ModRevision; m.Bytes > most || m.Revision != last {
-				t.Errorf("%d bytes up to revision %d are said to lead to %d", m.Bytes, last, m.Revision)
+			if last = events[len(events)-1].Kv.ModRevision; len(m.Encoded) > most || m.Revision != last {
+				t.Errorf("%d bytes up to revision %d are said to lead to %d", len(m.Encoded), last, m.Revision)
 			}
 		}
 	}
@@ -375,7 +369,7 @@ func TestLargeRevisionIsDistributedOnce(t *testing.T) {
 	k.put("b", "after")
 	k.run()
 	first, second := k.next(sinks[0]), k.next(sinks[1])
-	if first.Count != 100 || &first.Pieces[0][0] != &second.Pieces[0][0] {
+	if first.Count != 100 || &first.Encoded[0] != &second.Encoded[0] {
 		t.Errorf("%d events, and the watchers do not share them", first.Count)
 	}
 }
@@ -397,23 +391,9 @@ func TestEventEncodedOnceForAllWatchers(t *testing.T) {
 	k.put("abc", "x")
 	first := k.next(sinks[0])
 	for _, s := range sinks[1:] {
-		if m := k.next(s); &m.Pieces[0][0] != &first.Pieces[0][0] {
+		if m := k.next(s); &m.Encoded[0] != &first.Encoded[0] {
 			t.Fatal("two watchers do not share the encoded event")
 		}
-	}
-}
-
-func TestNeverEmptySinkQueueDoesNotGrow(t *testing.T) {
-	s := newKeyspace(t, Options{}).hub.NewSink()
-	s.pushReply(&Message{Revision: 1})
-	for rev := int64(1); rev <= 100_000; rev++ {
-		s.pushReply(&Message{Revision: rev + 1})
-		if m := s.Take(); m.Revision != rev {
-			t.Fatalf("message %d where %d is due", m.Revision, rev)
-		}
-	}
-	if n := cap(s.queue); n > 100 {
-		t.Errorf("capacity for %d messages, and one waits", n)
 	}
 }
 
@@ -493,9 +473,7 @@ func TestEventsAreBatchedWhileEarlierOnesAreSent(t *testing.T) {
 	}
 	k.settle()
 	for _, s := range sinks {
-		if events := k.decode(k.expect(s, Events, s.watchers[0])); len(events) != 2 {
-			t.Errorf("got %v, want both events in one message", events)
-		}
+		k.expectRevisions(s, s.watchers[0], 3, 4)
 	}
 	for _, s := range sinks[1:] {
 		k.sent(s)

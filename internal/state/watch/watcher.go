@@ -47,11 +47,10 @@ type Watcher struct {
 	// guaranteedBytes. It is 0 if unknown.
 	nextBytes   int32
 	mustAdvance bool // see sharedScan.release
+	wasSynced   bool // see mayMerge
 	state       watcherState
 
-	// Sink.mu guards the fields below.
-	lastMessage *Message // queued message to which events may be appended, or nil
-	queued      int32    // number of messages in the sink's queue
+	queued int32 // number of messages in the sink's queue; guarded by Sink.mu
 
 	unsyncedAt uint32 // key in unsyncedAges.counts, whose mutex guards it
 }
@@ -100,6 +99,19 @@ func (h *Hub) Watch(spec Spec, sink *Sink, tag any) (*Watcher, error) {
 // Span returns the keys that the watcher watches.
 func (w *Watcher) Span() mvcc.Span { return w.spec.Span }
 
+// maxPromptLag is how many revisions a watcher may fall behind and still count as keeping up.
+const maxPromptLag = 10_000
+
+// mayMerge reports whether one message may hold several revisions of the watcher's history, given
+// the newest revision.
+//
+// Many clients act only on the first event of a response, because etcd merges revisions only for a
+// watcher that starts in the past or whose client lags. Here a watcher also becomes unsynced through
+// no fault of its client: after a burst of large values or expired leases, or when other clients
+// have used up the memory. Once it has been synced, it therefore gets merged revisions only if it is
+// far behind. A client that is slow per response needs them then to catch up.
+func (w *Watcher) mayMerge(newest int64) bool { return !w.wasSynced || newest-w.next > maxPromptLag }
+
 // Cancel cancels the watcher. A Cancelled message follows the events that are already in the sink.
 // Cancel returns false if the watcher was already canceled.
 func (w *Watcher) Cancel() bool {
@@ -119,6 +131,7 @@ func (w *Watcher) Cancel() bool {
 // distributed.
 func (h *Hub) addSynced(w *Watcher) {
 	w.setState(stateSynced)
+	w.wasSynced = true
 	w.group = h.groups.group(&w.spec)
 	w.groupPos = int32(len(w.group.watchers))
 	w.group.watchers = append(w.group.watchers, w)
