@@ -158,6 +158,7 @@ func (h *Hub) requeue(w *Watcher, isSparse bool) {
 }
 
 func (h *Hub) queueLocked(w *Watcher, isSparse bool) {
+	w.rejoinsScan = false
 	class := h.unsynced.classOf(h.distributed - w.next)
 	if isSparse {
 		class.sparse = append(class.sparse, w)
@@ -249,7 +250,7 @@ func (h *Hub) unblock(watchers []*Watcher) {
 	defer h.mu.Unlock()
 	for _, w := range watchers {
 		if w.state == stateUnsynced {
-			h.queueLocked(w, false)
+			h.queueLocked(w, w.rejoinsScan)
 		}
 	}
 }

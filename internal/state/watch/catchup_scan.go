@@ -27,9 +27,10 @@ const (
 // sharedScan reads the history once for many watchers that have to skip most of it. Like the hub,
 // it matches each event against groups of watchers, and encodes it once per group.
 //
-// The scan handles only the common case. A watcher leaves it if its sink is full, or if its events
-// exceed what a step may encode, and all watchers leave after an error. They continue alone, where
-// large revisions and compactions are handled. No watcher joins a scan that has begun.
+// The scan handles only the common case. A watcher leaves it if its events exceed what a step may
+// encode, and all watchers leave after an error. They continue alone, where large revisions and
+// compactions are handled. The watchers of a full sink leave for a later scan. No watcher joins a
+// scan that has begun.
 //
 // Invariant: each watcher of the scan has received its events before max(Watcher.next, next).
 //
@@ -46,6 +47,8 @@ type sharedScan struct {
 	until int64
 	// hasDropped is set once a watcher has left early. It needs the next scan, so there is no rest.
 	hasDropped bool
+	// full holds the sinks that have been full during this step, and their watchers that have left.
+	full map[*Sink][]*Watcher
 }
 
 // scanTurn performs one step of a class's shared scan, which it first starts if necessary.
@@ -80,6 +83,7 @@ func (h *Hub) newSharedScan(watchers []*Watcher) *sharedScan {
 	threshold.Crossed(threshold.SharedScan)
 	slices.SortFunc(watchers, func(a, b *Watcher) int { return cmp.Compare(a.next, b.next) })
 	s := &sharedScan{hub: h, began: time.Now(), index: newGroupIndex(), next: watchers[0].next, until: h.source().Revision()}
+	s.full = map[*Sink][]*Watcher{}
 	for _, w := range watchers {
 		g := s.index.group(&w.spec)
 		if len(g.watchers) == 0 {
@@ -159,7 +163,52 @@ func (s *sharedScan) step(view *mvcc.View) bool {
 		s.deliver(g, &enc, q.Bytes)
 		g.matched = g.matched[:0]
 	}
+	if len(s.full) > 0 {
+		s.releaseFullSinks()
+	}
 	return true
+}
+
+// releaseFullSinks makes all watchers of the full sinks wait for space, and then for a scan. They
+// leave and return together. Otherwise the scan would go on for those that had no event while their
+// sink was full, and the next scan would read the same history for the others.
+func (s *sharedScan) releaseFullSinks() {
+	if s.next <= s.until { // Otherwise the scan ends, and the remaining watchers have caught up.
+		s.removeWatchersOfFullSinks()
+	}
+	h := s.hub
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for sink, watchers := range s.full {
+		for _, w := range watchers {
+			w.rejoinsScan = true
+			if !sink.blockIfFull(w) {
+				h.queueLocked(w, true)
+			}
+		}
+	}
+	clear(s.full)
+	s.hasDropped = true
+}
+
+// removeWatchersOfFullSinks moves watchers from their groups to s.full, and skips the history that
+// only they needed.
+func (s *sharedScan) removeWatchersOfFullSinks() {
+	oldest := s.until
+	s.groups = slices.DeleteFunc(s.groups, func(g *group) bool { return len(g.watchers) == 0 })
+	for _, g := range s.groups {
+		s.setWatchers(g, slices.DeleteFunc(g.watchers, func(w *Watcher) bool {
+			w.next = max(w.next, s.next)
+			left, isFull := s.full[w.sink]
+			if isFull {
+				s.full[w.sink] = append(left, w)
+			} else {
+				oldest = min(oldest, w.next)
+			}
+			return isFull
+		}))
+	}
+	s.next = oldest
 }
 
 // dropReadersOf drops the groups because of which a revision is too large to read at once.
@@ -242,6 +291,10 @@ func (s *sharedScan) deliverMessage(g *group, enc *encoder, matched []int32, nex
 			continue
 		}
 		w.next = enc.revision(wanted[0])
+		if left, isFull := s.full[w.sink]; isFull || w.sink.isFull() {
+			s.full[w.sink] = append(left, w)
+			continue
+		}
 		if merge := w.mayMerge(enc.view.Revision()); len(wanted) != events || merge != merged {
 			batches = enc.historyBatches(wanted, g.prevKV, merge, next)
 			events = len(wanted)

@@ -2,7 +2,10 @@ package watch
 
 import (
 	"fmt"
+	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"kvd/internal/state/mvcc"
 )
@@ -78,5 +81,70 @@ func TestCatchUpDoesNotReadTheHistoryOncePerWatcher(t *testing.T) {
 				}
 			})
 		}
+	}
+}
+
+// takeAllTurns does the work of the catch-up workers until there is none. It needs synctest.
+func (k *keyspace) takeAllTurns() {
+	for {
+		time.Sleep(2 * maxScanRest)
+		k.hub.mu.Lock()
+		queue := k.hub.unsynced
+		k.hub.mu.Unlock()
+		if class, _ := queue.nextTurn(); class == nil {
+			return
+		}
+		k.hub.takeTurn()
+	}
+}
+
+// Each client reads one message whenever the workers have nothing to do. A sink holds a small part of
+// its events, and one watcher of each stream has none.
+func TestSlowStreamsDoNotRepeatTheSharedScan(t *testing.T) {
+	const watchers, rangeKeys, rounds = 40, 1100, 200
+	key := func(i int) []byte { return fmt.Appendf(nil, "a%05d", i*rangeKeys) }
+	for _, streams := range []int{1, 2} {
+		t.Run(fmt.Sprint("streams=", streams), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				k := newKeyspace(t, Options{SinkBytes: 128 << 10, MessageBytes: 32 << 10})
+				k.fill((watchers+1)*rangeKeys, 1)
+				from := k.keys.Revision() + 1
+				for i := range watchers * rounds {
+					k.put(string(key(i%watchers)), strings.Repeat("v", 500))
+				}
+				k.flush()
+				k.distribute()
+				k.rowsRead.Store(0)
+				sinks := make([]*Sink, streams)
+				for i := range sinks {
+					sinks[i] = k.hub.NewSink()
+					for j := range watchers + 1 {
+						k.watch(sinks[i], Spec{Span: mvcc.Span{Key: key(j), End: key(j + 1)}, From: from})
+					}
+				}
+				last := map[*Watcher]int64{}
+				for _, s := range sinks { // The second client reads after the first has finished.
+					for events := 0; events < watchers*rounds; {
+						k.takeAllTurns()
+						m := k.next(s)
+						for _, e := range k.decode(m) {
+							if previous := last[m.Watcher]; previous != 0 && e.Kv.ModRevision != previous+watchers {
+								t.Fatalf("revision %d follows %d", e.Kv.ModRevision, previous)
+							}
+							last[m.Watcher] = e.Kv.ModRevision
+							events++
+						}
+					}
+				}
+				k.takeAllTurns()
+				if n := k.hub.unsyncedCount.Load(); n != 0 {
+					t.Errorf("%d watchers are still unsynced", n)
+				}
+				rows, events := int(k.rowsRead.Load()), streams*watchers*rounds
+				if rows > 4*events {
+					t.Errorf("read %d rows for %d events", rows, events)
+				}
+			})
+		})
 	}
 }

@@ -113,7 +113,7 @@ func (s *Sink) Take() *Message {
 		signal(s.replyTaken)
 	}
 	var unblocked []*Watcher
-	if len(s.blocked) > 0 && s.bytes <= s.limit/2 {
+	if len(s.blocked) > 0 && s.bytes <= s.limit/4 {
 		unblocked = s.blocked
 		s.blocked = nil
 	}
@@ -317,13 +317,25 @@ func (s *Sink) pushEventsLocked(w *Watcher, b *batch) {
 	s.hub.metrics.pending.Add(float64(b.count))
 }
 
-// blockIfFull reports whether the sink is too full for an unsynced watcher's history. If so, it
-// puts the watcher on the blocked list until Take has freed space, so that no history is read for a
-// client that is not reading.
+// isFull reports whether the sink is too full for an unsynced watcher's history.
+func (s *Sink) isFull() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.isFullLocked()
+}
+
+// isFullLocked leaves half of the sink to the synced watchers.
+func (s *Sink) isFullLocked() bool {
+	return !s.closed && (s.bytes > s.limit/2 || s.bytes >= smallMessageBytes && s.hub.budget.overTotal())
+}
+
+// blockIfFull is like isFull, but also puts the watcher on the blocked list of a full sink, so that
+// no history is read for a client that is not reading. Take empties the list when the sink is down to
+// a quarter of its limit, so that there is space for what the next read returns.
 func (s *Sink) blockIfFull(w *Watcher) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.closed || s.bytes <= s.limit/2 && (s.bytes < smallMessageBytes || !s.hub.budget.overTotal()) {
+	if !s.isFullLocked() {
 		return false
 	}
 	s.blocked = append(s.blocked, w)

@@ -47,6 +47,7 @@ type Watcher struct {
 	// guaranteedBytes. It is 0 if unknown.
 	nextBytes   int32
 	mustAdvance bool // see sharedScan.release
+	rejoinsScan bool // see sharedScan.releaseFullSinks
 	wasSynced   bool // see mayMerge
 	state       watcherState
 
