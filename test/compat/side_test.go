@@ -337,6 +337,18 @@ func (w *watchStream) flatten(id, revision int64, live bool) (events []event, fa
 	return events, fault
 }
 
+// hasOneRevisionPerResponse reports whether all of a watcher's events have the revision of their header.
+func (w *watchStream) hasOneRevisionPerResponse(id int64) bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for _, resp := range w.events[id] {
+		if rev := resp.Header.GetRevision(); resp.Events[0].Kv.ModRevision != rev || lastRevision(resp) != rev {
+			return false
+		}
+	}
+	return true
+}
+
 // oneLine keeps only single spaces: Go's protobuf varies its own on purpose.
 func oneLine(text string) string {
 	return strings.Join(strings.Fields(strings.ReplaceAll(text, "\u00a0", " ")), " ")

@@ -299,6 +299,10 @@ func (s *session) settleWatcher(stream int, id int64, w *watcher) *difference {
 		ws := one.streams[stream]
 		ws.until(answerWithin, func() bool { return count(ws.events[id]) >= len(due) })
 		events, fault := ws.flatten(id, s.model.revision, w.live)
+		// etcd and a proxy may merge revisions whenever a busy machine delays the reader.
+		if w.live && one.name == "kvd" && one.member.FrontProxy == nil && !ws.hasOneRevisionPerResponse(id) {
+			fault = "a message does not hold exactly the revision in its header"
+		}
 		if fault != "" {
 			return &difference{what: what + ": " + one.name + ": " + fault}
 		}
