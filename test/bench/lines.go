@@ -142,7 +142,7 @@ func figures() []line {
 		{"Watch, 100 watchers, 300 puts/s", "latency p50", calmName, latencyMedian, atMost(0.7)},
 		{"", "latency p99", calmName, latencyTail, atMost(0.7)},
 		{"", "server CPU per event", calmName, cpuPerOp, atMost(0.35)},
-		{"Watch, 100 watchers, puts unpaced", "server CPU per event", "watchflood", cpuPerOp, atMost(0.45)},
+		{"Watch, 100 watchers, puts unpaced", "server CPU per event", "watchflood", cpuPerOp, atMost(0.35)},
 		{"", "events", "watchflood", opsPerSecond, none},
 		{"4,000 puts a second with authentication on, 64 callers", "server CPU per op", "authput", cpuPerOp, none},
 		{"", "CPU per op, over that with authentication off", "authput", cpuOfOff, ownAtMost(1.1)},
