@@ -144,14 +144,13 @@ func watchOverJSON(t *testing.T, m *oracle.Member) nextResponse {
 	testkit.Value(in.ReadMIMEHeader())(t)
 	return func() *pb.WatchResponse {
 		testkit.Must(t, conn.SetDeadline(time.Now().Add(testkit.Timeout)))
-		var line []byte
-		for !bytes.HasSuffix(line, []byte("\n")) {
+		var chunk []byte
+		for len(bytes.TrimSpace(chunk)) == 0 { // The line break after a large response has its own chunk.
 			size := testkit.Value(strconv.ParseUint(testkit.Value(in.ReadLine())(t), 16, 31))(t)
-			chunk := make([]byte, size+2) // It ends with CRLF.
+			chunk = make([]byte, size+2) // It ends with CRLF.
 			testkit.Value(io.ReadFull(in.R, chunk))(t)
-			line = append(line, chunk[:size]...)
 		}
-		return decodeWatchResult(t, line)
+		return decodeWatchResult(t, chunk)
 	}
 }
 

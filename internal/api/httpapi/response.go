@@ -77,7 +77,7 @@ func (h *jsonHandler) forward(ctx context.Context, w http.ResponseWriter, r *htt
 			return
 		}
 	}
-	runtime.ForwardResponseMessage(ctx, h.mux, h.marshal, h.newStallWriter(w, r), r, out.decoded)
+	runtime.ForwardResponseMessage(ctx, h.mux, h.marshal, h.newStallWriter(w, r, false), r, out.decoded)
 }
 
 // headersOnly makes the gateway write the headers of a response, and leave the body to the caller.

@@ -42,13 +42,16 @@ type stallWriter struct {
 	handler *jsonHandler
 	address string
 	held    int // size of the encoded response that stays in memory between writes, if any
+	// isStream makes each response one write, and so one HTTP chunk, because etcd3gw decodes each chunk separately. The
+	// client then has the time for all pieces at once.
+	isStream bool
 }
 
-func (h *jsonHandler) newStallWriter(w http.ResponseWriter, r *http.Request) http.ResponseWriter {
+func (h *jsonHandler) newStallWriter(w http.ResponseWriter, r *http.Request, isStream bool) http.ResponseWriter {
 	if _, socket := w.(*frameWriter); socket {
 		return w
 	}
-	return &stallWriter{ResponseWriter: w, handler: h, address: r.RemoteAddr}
+	return &stallWriter{ResponseWriter: w, handler: h, address: r.RemoteAddr, isStream: isStream}
 }
 
 // withStallTimeouts wraps the function that returns a stream's next message, so that the client
@@ -78,7 +81,11 @@ func (w *stallWriter) Write(b []byte) (n int, err error) {
 		return w.ResponseWriter.Write(b)
 	}
 	control := http.NewResponseController(w.ResponseWriter)
-	limit := w.handler.stall
+	pieces := 1 // per write
+	if w.isStream {
+		pieces += len(b) / pieceBytes
+	}
+	limit := time.Duration(pieces) * w.handler.stall
 	backlog := w.handler.newBacklog(w.address)
 	defer backlog.end()
 	abort := func() { control.SetWriteDeadline(time.Unix(1, 0)) } //nolint:errcheck // the connection has ended
@@ -88,7 +95,7 @@ func (w *stallWriter) Write(b []byte) (n int, err error) {
 		}
 		backlog.begin(w.held+len(b), abort) // the whole response stays in memory until the last piece is written
 		var m int
-		m, err = w.ResponseWriter.Write(b[n:min(n+pieceBytes, len(b))])
+		m, err = w.ResponseWriter.Write(b[n:min(n+pieces*pieceBytes, len(b))])
 		n += m
 	}
 	return n, err
