@@ -33,7 +33,7 @@ const (
 
 // caller is the user on whose behalf a request runs. The zero value is an anonymous caller.
 type caller struct {
-	name  string
+	name  string // need not be a user, and may be empty, if it comes from a certificate
 	known bool
 	// hasRevision means that the identity is valid only at one auth revision. Such an identity
 	// comes from a JWT, and the user's password may have changed since the token was issued. Other
@@ -134,15 +134,20 @@ func (a *authenticator) identify(ctx context.Context) (caller, error) {
 
 // connectionUser returns the caller that the Unix socket's peer credentials or the client
 // certificate identify.
+//
+// As in etcd, a verified certificate without a common name is authenticated, but matches no user.
+// A proxy presents such a certificate so that its clients stay anonymous, and so it does not count.
+// The user agent can be trusted here, because a client only loses access by claiming to be a proxy.
 func (a *authenticator) connectionUser(ctx context.Context) caller {
 	name := rpc.PeerOf(ctx).User()
-	if name == "" && a.o.ClientCertAuth {
-		name = commonName(ctx)
+	verified := name != ""
+	if !verified && a.o.ClientCertAuth {
+		name, verified = commonName(ctx)
 	}
-	if name != "" && len(rpc.Metadata(ctx, gatewayKey)) == 0 {
-		return caller{name: name, known: true}
+	if !verified || len(rpc.Metadata(ctx, gatewayKey)) > 0 || name == "" && isFromProxy(ctx) {
+		return caller{}
 	}
-	return caller{}
+	return caller{name: name, known: true}
 }
 
 // tokenOf returns the token in the request's metadata.
@@ -155,21 +160,22 @@ func tokenOf(ctx context.Context) (token string, given bool) {
 	return "", false
 }
 
-// commonName returns the common name of the client's verified certificate, or "" if there is none.
-func commonName(ctx context.Context) string {
+// commonName returns the common name of the client's verified certificate, which may be empty. It
+// fails if there is no such certificate, or if the name cannot be stored in a Raft log entry.
+func commonName(ctx context.Context) (name string, ok bool) {
 	state := rpc.PeerOf(ctx).TLS()
 	if state == nil {
-		return ""
+		return "", false
 	}
 	for _, chain := range state.VerifiedChains {
 		if len(chain) > 0 {
-			if name := chain[0].Subject.CommonName; utf8.ValidString(name) { // The name is stored in Raft log entries.
-				return name
+			if name := chain[0].Subject.CommonName; utf8.ValidString(name) {
+				return name, true
 			}
-			return ""
+			return "", false
 		}
 	}
-	return ""
+	return "", false
 }
 
 // verify returns the user to whom a token was issued.

@@ -49,7 +49,8 @@ func (s *Server) CertificateUser(state *tls.ConnectionState) string {
 	if state == nil || !s.o.ClientCertAuth {
 		return ""
 	}
-	return commonName(peer.NewContext(context.Background(), &peer.Peer{AuthInfo: &credentials.TLSInfo{State: *state}}))
+	name, _ := commonName(peer.NewContext(context.Background(), &peer.Peer{AuthInfo: &credentials.TLSInfo{State: *state}}))
+	return name
 }
 
 // CheckPassword verifies a password as a login does, but contacts no other member and issues no

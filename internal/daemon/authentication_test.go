@@ -91,7 +91,7 @@ func TestClientCertificateIdentifiesTheCaller(t *testing.T) {
 	wantStatus(t, "ann compacts", compact(ctx, ann), codes.PermissionDenied, denied)
 	wantStatus(t, "ghost puts a", put(ctx, ghost, "a"), codes.PermissionDenied, denied)
 	wantStatus(t, "ghost compacts", compact(ctx, ghost), codes.FailedPrecondition, "etcdserver: user name not found")
-	wantStatus(t, "a certificate without a name", put(ctx, nameless, "a"), codes.InvalidArgument, userEmpty)
+	wantStatus(t, "a certificate without a name", put(ctx, nameless, "a"), codes.PermissionDenied, denied)
 
 	offersBoth := dialAs(t, ca, "ann", d.client(t), "http/1.1") // like a proxy for both gRPC and HTTP
 	testkit.Must(t, put(ctx, offersBoth, "a"))

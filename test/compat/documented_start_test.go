@@ -249,12 +249,6 @@ func TestTLSDiffersAsDocumented(t *testing.T) {
 			defer resp.Body.Close()
 			return resp.Status
 		}},
-		{"a certificate without a common name", "PermissionDenied", "InvalidArgument etcdserver: user name is empty", func(t *testing.T, s secure) string {
-			config := s.ca.ClientConfig(s.ca.Issue("nameless", testkit.CommonName("")))
-			conn := testkit.Value(grpc.NewClient(s.address, grpc.WithTransportCredentials(credentials.NewTLS(config))))(t)
-			defer conn.Close()
-			return outcome(pb.NewKVClient(conn).Range(testContext(t), everything()))
-		}},
 		{"a new connection while the key is invalid", "refused", "200", func(t *testing.T, s secure) string {
 			config := s.ca.ClientConfig(s.ca.Issue("visitor"))
 			testkit.Must(t, os.WriteFile(s.ca.File("server.key"), []byte("incomplete"), 0o600))
