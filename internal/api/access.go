@@ -82,9 +82,24 @@ func (r rule) checkServed(c *core, request any) error {
 		return errLearner
 	}
 	if r.flags&reads != 0 && c.corrupt(v) {
+		if r.writes(request) { // No other member would accept it either.
+			return errCorruptCluster
+		}
 		return errCorrupt
 	}
 	return nil
+}
+
+// writes reports whether a request for an RPC that reads keys also needs a Raft log entry.
+func (r rule) writes(request any) bool {
+	switch request := request.(type) {
+	case *pb.TxnRequest:
+		only, _ := isReadOnlyTxn(request)
+		return !only
+	case *state.Request: // a command of the Lock or Election service
+		return true
+	}
+	return r.flags&mayBlock != 0 // Lock and Campaign
 }
 
 func (r rule) onLearner(request any) bool {

@@ -82,7 +82,7 @@ func TestErrorsHaveEtcdsCodesAndTexts(t *testing.T) {
 		{errBadTransferee, codes.FailedPrecondition, "etcdserver: bad leader transferee"},
 		{errBadURLs, codes.InvalidArgument, "etcdserver: given member URLs are invalid"},
 		{errLearner, codes.FailedPrecondition, "etcdserver: rpc not supported for learner"},
-		{errCorrupt, codes.DataLoss, "etcdserver: corrupt cluster"},
+		{errCorruptCluster, codes.DataLoss, "etcdserver: corrupt cluster"},
 		{errVersionFormat, codes.InvalidArgument, "etcdserver: wrong downgrade target version format"},
 		{errVersionTarget, codes.InvalidArgument, "etcdserver: invalid downgrade target version"},
 		{errVersionUnknown, codes.FailedPrecondition, "etcdserver: cluster version not found during downgrade"},
@@ -211,7 +211,7 @@ func TestCorruptMemberRejectsReads(t *testing.T) {
 		t.Helper()
 		testkit.Value(maintenance.Alarm(t.Context(), &pb.AlarmRequest{Action: action, MemberID: id, Alarm: pb.AlarmType_CORRUPT}))(t)
 	}
-	const text = "etcdserver: corrupt cluster"
+	const text, readText = "etcdserver: corrupt cluster", "this member serves no keys because it has a CORRUPT alarm"
 
 	// As in etcd, only writes are rejected if the corrupt member is another one or is unknown.
 	for _, id := range []uint64{0, 77} {
@@ -227,17 +227,25 @@ func TestCorruptMemberRejectsReads(t *testing.T) {
 
 	alarm(pb.AlarmRequest_ACTIVATE, fakeMemberID)
 	_, err := w.stream.Recv()
-	expectError(t, err, codes.DataLoss, text)
+	expectError(t, err, codes.Unavailable, readText)
 	for _, r := range []*pb.RangeRequest{get, stale} {
 		_, err = kv.Range(t.Context(), r)
-		expectError(t, err, codes.DataLoss, text)
+		expectError(t, err, codes.Unavailable, readText)
 	}
 	_, err = kv.Txn(t.Context(), lookup)
-	expectError(t, err, codes.DataLoss, text)
+	expectError(t, err, codes.Unavailable, readText)
 	_, err = testkit.Value(kv.RangeStream(t.Context(), get))(t).Recv()
-	expectError(t, err, codes.DataLoss, text)
+	expectError(t, err, codes.Unavailable, readText)
 	_, err = testkit.Value(pb.NewWatchClient(conn).Watch(t.Context()))(t).Recv()
+	expectError(t, err, codes.Unavailable, readText)
+
+	// A write gets the same error as at the other members.
+	_, err = kv.Put(t.Context(), &pb.PutRequest{Key: []byte("k")})
 	expectError(t, err, codes.DataLoss, text)
+	write := &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte("k")}}}
+	_, err = kv.Txn(t.Context(), &pb.TxnRequest{Success: []*pb.RequestOp{write}})
+	expectError(t, err, codes.DataLoss, text)
+	expectError(t, callOnce(t.Context(), t, conn, "v3lockpb.Lock", "Lock"), codes.DataLoss, text)
 
 	// The RPCs that an operator needs for diagnosis and repair are still served.
 	testkit.Value(maintenance.HashKV(t.Context(), &pb.HashKVRequest{}))(t)

@@ -16,6 +16,7 @@ import (
 	"kvd/internal/state/lease"
 	"kvd/internal/state/member"
 	"kvd/internal/state/mvcc"
+	"kvd/internal/transport/rpc"
 )
 
 // Errors for requests that are rejected before they reach the replica. The codes and texts are
@@ -39,7 +40,7 @@ var (
 	errBadTransferee    = rpctypes.ErrGRPCBadLeaderTransferee
 	errBadURLs          = rpctypes.ErrGRPCMemberBadURLs
 	errLearner          = rpctypes.ErrGRPCNotSupportedForLearner
-	errCorrupt          = rpctypes.ErrGRPCCorrupt
+	errCorruptCluster   = rpctypes.ErrGRPCCorrupt
 	errVersionFormat    = rpctypes.ErrGRPCWrongDowngradeVersionFormat
 	errVersionTarget    = rpctypes.ErrGRPCInvalidDowngradeTargetVersion
 	errVersionUnknown   = rpctypes.ErrGRPCClusterVersionUnavailable
@@ -49,6 +50,9 @@ var (
 	errStreamSort       = status.Error(codes.Unimplemented, "RangeStream does not support custom sort orders")
 	errStreamFilter     = status.Error(codes.Unimplemented, "RangeStream does not support revision filters")
 )
+
+// errCorrupt rejects a read, which etcd would serve.
+var errCorrupt = rpc.ErrCorruptMember
 
 var errNoToken = errors.New("cannot forward the request to the leader: the client sent no token, " +
 	"and this member cannot issue one for the root user; send the request to the leader, " +

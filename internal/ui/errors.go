@@ -12,6 +12,7 @@ import (
 	"kvd/internal/base/shell"
 	"kvd/internal/client/browse"
 	"kvd/internal/state/mvcc"
+	"kvd/internal/transport/rpc"
 )
 
 // userError is an error response for the UI user: a description of the problem, and a command that
@@ -117,7 +118,7 @@ func toUserError(err error) *userError {
 		return errDenied
 	case errors.Is(err, browse.ErrNoKey):
 		return errNoKey
-	case errors.Is(err, rpctypes.ErrGRPCCorrupt):
+	case errors.Is(err, rpc.ErrCorruptMember):
 		return errCorrupt
 	case errors.Is(err, mvcc.ErrCompacted):
 		return errCompacted

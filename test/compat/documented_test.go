@@ -324,11 +324,13 @@ func TestRequestsDifferAsDocumented(t *testing.T) {
 		}},
 		{
 			"an open watch and a read at a corrupt member",
-			"no response; OK", "0 events, error etcdserver: corrupt cluster; DataLoss etcdserver: corrupt cluster",
+			"no response; OK", "Unavailable " + corruptMember + "; Unavailable " + corruptMember,
 			func(t *testing.T, s *served) string {
-				watch := s.client.Watch(t.Context(), "k")
+				watch := testkit.Value(pb.NewWatchClient(s.conn).Watch(t.Context()))(t)
+				testkit.Must(t, watch.Send(oracle.Watch(&pb.WatchCreateRequest{Key: []byte("k")})))
+				testkit.Value(watch.Recv())(t)
 				s.must(t, setAlarm(pb.AlarmRequest_ACTIVATE, pb.AlarmType_CORRUPT, s.self.member))
-				watched := soon(s.Binary, inBackground(func() string { return nextWatchResponse(t, watch) }))
+				watched := soon(s.Binary, inBackground(func() string { return outcome(watch.Recv()) }))
 				return watched + "; " + s.try(kv("Range", everything()))
 			},
 		},

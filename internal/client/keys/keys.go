@@ -24,6 +24,7 @@ import (
 
 	"kvd/internal/base/clock"
 	"kvd/internal/client/browse"
+	"kvd/internal/transport/rpc"
 )
 
 // A request that fails for a transient reason is repeated after a delay, which doubles from
@@ -74,7 +75,8 @@ func isTransient(err error) bool {
 		return known.Code() == codes.Unavailable || errors.Is(err, rpctypes.ErrTooManyRequests)
 	}
 	overloaded := err != nil && strings.HasSuffix(err.Error(), rpctypes.ErrTooManyRequests.Error())
-	return overloaded || status.Code(err) == codes.Unavailable || isRateLimit(err)
+	unavailable := status.Code(err) == codes.Unavailable && !errors.Is(err, rpc.ErrCorruptMember) // The client has tried all endpoints.
+	return overloaded || unavailable || isRateLimit(err)
 }
 
 // isRateLimit reports whether kvd rejected a request because of a role's limit on a rate.
