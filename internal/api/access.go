@@ -54,6 +54,9 @@ func (r rule) accessFor(request any) access {
 	if alarm, ok := request.(*pb.AlarmRequest); ok && alarm.Action == pb.AlarmRequest_GET {
 		return min(r.access, authenticated)
 	}
+	if txn, ok := request.(*pb.TxnRequest); ok && len(txn.Compare)+len(txn.Success)+len(txn.Failure) == 0 {
+		return min(r.access, validToken) // Like AuthStatus, it reveals only the response header.
+	}
 	return r.access
 }
 

@@ -287,7 +287,7 @@ func keyOps() (all []op) {
 		}
 	}
 	return append(all,
-		kv("Put", &pb.PutRequest{}), kv("Range", &pb.RangeRequest{}), kv("DeleteRange", &pb.DeleteRangeRequest{}),
+		kv("Put", &pb.PutRequest{}), kv("Range", &pb.RangeRequest{}), kv("DeleteRange", &pb.DeleteRangeRequest{}), kv("Txn", &pb.TxnRequest{}),
 		kv("DeleteRange", &pb.DeleteRangeRequest{Key: []byte("a"), RangeEnd: []byte("d")}),
 		kv("Compact", &pb.CompactionRequest{Revision: 2}), kv("Compact", &pb.CompactionRequest{Revision: 1 << 40}),
 	)

@@ -418,9 +418,6 @@ func TestAuthenticationDiffersAsDocumented(t *testing.T) {
 			s.must(t, as(t, s, "root", put("a", "v")))
 			return nextWatchResponse(t, watch)
 		}},
-		{"an anonymous empty transaction", "OK", "InvalidArgument etcdserver: user name is empty", func(_ *testing.T, s *served) string {
-			return s.try(txn(nil, nil))
-		}},
 		{"a token that names a future log index", "DeadlineExceeded", "Unauthenticated", func(t *testing.T, s *served) string {
 			ctx, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(t.Context(), "token", "unknown.1000000"), responseWait(s.Binary))
 			defer cancel()
