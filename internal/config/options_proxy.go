@@ -24,7 +24,8 @@ func proxyOptions(c *Config) []*option {
 		},
 		{
 			name: "proxy-dial-timeout", value: duration{&c.Proxy.DialTimeout}, defaultText: "1s", flags: kvdOnly,
-			help: "Time that a request waits for the proxy to connect to an endpoint.",
+			help: "Time that the proxy's own requests, such as health checks, wait for a connection to an endpoint. " +
+				"A client's request waits until its deadline.",
 		},
 		{
 			name: "proxy-share-certificate-user", value: boolean{&c.Proxy.ShareUser}, defaultText: "false", flags: kvdOnly,

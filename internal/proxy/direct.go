@@ -2,6 +2,7 @@ package proxy
 
 import (
 	"context"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
@@ -16,13 +17,14 @@ import (
 type direct struct {
 	endpoints *endpoints
 	namespace namespace
+	wait      time.Duration // how long a call waits for a connected endpoint
 }
 
 // Invoke implements grpc.ClientConnInterface.
 func (d direct) Invoke(ctx context.Context, method string, args, reply any, opts ...grpc.CallOption) error {
 	args = d.namespace.withPrefix(args)
 	for left := d.endpoints.healthy(); ; left-- {
-		e, err := d.endpoints.choose(ctx, nil, d.endpoints.dialTimeout)
+		e, err := d.endpoints.choose(ctx, nil, d.wait)
 		if err != nil {
 			return err
 		}
@@ -42,7 +44,7 @@ func (d direct) Invoke(ctx context.Context, method string, args, reply any, opts
 func (d direct) NewStream(
 	ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	e, err := d.endpoints.choose(ctx, nil, d.endpoints.dialTimeout)
+	e, err := d.endpoints.choose(ctx, nil, d.wait)
 	if err != nil {
 		return nil, err
 	}

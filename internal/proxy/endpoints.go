@@ -6,6 +6,7 @@ import (
 	"crypto/tls"
 	"fmt"
 	"log/slog"
+	"math"
 	"math/rand/v2"
 	"net"
 	"slices"
@@ -29,9 +30,14 @@ type endpoint struct {
 	url    string
 	target dialTarget
 	calls  *rpc.Client
-	// streams carries the long-lived watches and lease renewals. They have their own client so that
-	// they neither use up the HTTP/2 streams of other calls nor wait behind long responses.
-	streams        *rpc.Client
+	// Watches and lease renewals have their own connections. They then neither use up the HTTP/2 streams
+	// of other calls nor wait behind long responses, and a member that refuses one kind serves the others.
+	watches, renewals *rpc.Client
+
+	// stay is canceled by evict, and then replaced, when watches must leave the member.
+	stay  context.Context
+	evict context.CancelFunc
+
 	ready          bool      // e.calls is connected
 	loops          bool      // the endpoint points back to this proxy
 	unhealthySince time.Time // zero if the last health check passed
@@ -62,7 +68,7 @@ func (e *endpoint) update(now time.Time, change func()) {
 type endpoints struct {
 	log           *slog.Logger
 	failureWait   time.Duration
-	dialTimeout   time.Duration                    // how long a call waits for a connected endpoint
+	dialTimeout   time.Duration                    // see Options.DialTimeout
 	tls           func() *tls.Config               // for https and unixs; nil if TLS is not configured
 	reviewServer  func(*tls.ConnectionState) error // may be nil
 	agent         string                           // see rejectOwn
@@ -148,7 +154,9 @@ func (es *endpoints) open(text string) (*endpoint, error) {
 	}
 	e.calls = rpc.NewClient(o)
 	o.Grow = true
-	e.streams = rpc.NewClient(o)
+	e.watches = rpc.NewClient(o)
+	e.renewals = rpc.NewClient(o)
+	e.stay, e.evict = context.WithCancel(context.Background())
 	es.running.Go(func() { es.follow(ctx, e) })
 	return e, nil
 }
@@ -157,7 +165,8 @@ func (es *endpoints) open(text string) (*endpoint, error) {
 // dropped, it aborts all calls on it.
 func (es *endpoints) follow(ctx context.Context, e *endpoint) {
 	defer e.calls.Close()
-	defer e.streams.Close()
+	defer e.watches.Close()
+	defer e.renewals.Close()
 	for wait, failing := minBackoff, false; ; {
 		began := time.Now()
 		lost, err := e.calls.Connect(ctx)
@@ -250,26 +259,37 @@ func (es *endpoints) pick(tried []*endpoint) *endpoint {
 	return es.all[fallback]
 }
 
-// choose is like pick, but waits up to the given time for an endpoint. Any error is a gRPC status.
+// untilDone makes choose wait for as long as its context allows.
+const untilDone time.Duration = math.MaxInt64
+
+// choose is like pick, but waits up to the given time for an endpoint. If the caller has tried all of
+// them, choose pauses and then returns one of those. Any error is a gRPC status.
 func (es *endpoints) choose(ctx context.Context, tried []*endpoint, wait time.Duration) (*endpoint, error) {
 	if e := es.pick(tried); e != nil {
 		return e, nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, wait)
+	limited, cancel := context.WithTimeout(ctx, wait)
 	defer cancel()
-	for {
+	if len(tried) > 0 {
+		_ = clock.Sleep(limited, minBackoff)
+	}
+	for limited.Err() == nil {
 		es.mu.Lock()
 		changed := es.changed
 		es.mu.Unlock()
-		if e := es.pick(tried); e != nil {
+		if e := es.pick(nil); e != nil {
 			return e, nil
 		}
 		select {
 		case <-changed:
-		case <-ctx.Done():
-			return nil, status.Error(codes.Unavailable, es.noneError().Error())
+		case <-limited.Done():
 		}
 	}
+	code := codes.Unavailable
+	if ctx.Err() != nil {
+		code = status.FromContextError(ctx.Err()).Code()
+	}
+	return nil, status.Error(code, es.noneError().Error())
 }
 
 // noneError returns an ErrNoEndpoint that describes the state of every endpoint.

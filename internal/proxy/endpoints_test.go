@@ -185,9 +185,7 @@ func TestInProcessCallsShareWatchesAndTheCache(t *testing.T) {
 		w.until(4)
 		w.exactly(2, 4)
 	}
-	if n := counted(member, func() int { return member.watches }); n != 1 {
-		t.Errorf("there are %d watches at the member", n)
-	}
+	member.awaitWatches(t, 1)
 	member.setRevision(4)
 	testkit.Eventually(t, "a range is served without the member", func() bool {
 		before := rangesAt(member)

@@ -98,13 +98,10 @@ func (f *forwarder) Invoke(ctx context.Context, name string, in, out proto.Messa
 }
 
 // send sends a request to a member. If that fails and a retry is safe, it tries other members.
+// While no member accepts calls, it waits until the caller gives up.
 func (f *forwarder) send(c *call, request, resp *frame) error {
 	for {
-		wait := f.endpoints.dialTimeout
-		if len(c.tried) > 0 {
-			wait = 0 // only the first attempt waits for a connection
-		}
-		e, err := f.endpoints.choose(c.ctx, c.tried, wait)
+		e, err := f.endpoints.choose(c.ctx, c.tried, untilDone)
 		if err != nil {
 			return err
 		}
@@ -133,8 +130,15 @@ func (f *forwarder) handleAttempt(c *call, e *endpoint, request, resp *frame, er
 		}
 		return false, err
 	}
-	c.tried = append(c.tried, e)
-	return f.endpoints.pick(c.tried) != nil, err
+	return f.failedOn(c, e, err), err
+}
+
+// failedOn records a failed attempt that is safe to repeat, and reports whether to try again.
+func (f *forwarder) failedOn(c *call, e *endpoint, err error) (again bool) {
+	if !slices.Contains(c.tried, e) {
+		c.tried = append(c.tried, e)
+	}
+	return isAbsent(err) || f.endpoints.pick(c.tried) != nil
 }
 
 // prepare rejects a write to a read-only proxy, sets up the ordering check and adds the namespace
@@ -144,7 +148,7 @@ func (f *forwarder) prepare(c *call, request *frame) error {
 		return errReadOnly
 	}
 	if order := &f.order; order.reads(c.name, request) {
-		if err := order.begin(c.ctx, direct{f.endpoints, f.namespace}); err != nil {
+		if err := order.begin(c.ctx, direct{f.endpoints, f.namespace, untilDone}); err != nil {
 			return err
 		}
 		c.reads = true
@@ -188,6 +192,12 @@ func servesNoClients(err error) bool {
 	isLearner := s.Code() == codes.FailedPrecondition && s.Message() == "etcdserver: rpc not supported for learner"
 	isStarting := s.Code() == codes.Unavailable && s.Message() == rpc.NoConnection
 	return isLearner || isStarting || loopsToSelf(err)
+}
+
+// isAbsent reports whether a call was not executed because its member is stopping or starting. Such a
+// call waits for a member, as it would without a proxy.
+func isAbsent(err error) bool {
+	return status.Code(err) == codes.Unavailable && (servesNoClients(err) || rpc.Unprocessed(err)) && !rpc.Refused(err)
 }
 
 // mayWrite reports whether a request contains a write. It is meant for methods that can write, of

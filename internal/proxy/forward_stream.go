@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"slices"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -12,17 +13,16 @@ import (
 	"kvd/internal/transport/rpc"
 )
 
-// openStream opens a stream to a member, trying other members while they are unavailable.
-func (es *endpoints) openStream(ctx context.Context, name string) (grpc.ClientStream, *endpoint, error) {
-	var tried []*endpoint
+// openStream opens a stream to a member, trying one after another until ctx is done.
+func (es *endpoints) openStream(ctx context.Context, name string, tried ...*endpoint) (grpc.ClientStream, *endpoint, error) {
 	for {
-		e, err := es.choose(ctx, tried, es.dialTimeout)
+		e, err := es.choose(ctx, tried, untilDone)
 		if err != nil {
 			return nil, nil, err
 		}
 		client := e.calls
-		if name == rpc.Watch || name == rpc.LeaseKeepAlive {
-			client = e.streams
+		if name == rpc.LeaseKeepAlive {
+			client = e.renewals
 		}
 		out, err := client.NewStream(ctx, nil, name)
 		if err == nil {
@@ -32,9 +32,8 @@ func (es *endpoints) openStream(ctx context.Context, name string) (grpc.ClientSt
 			return nil, nil, err
 		}
 		es.eject(e, err)
-		tried = append(tried, e)
-		if es.pick(tried) == nil {
-			return nil, nil, err
+		if !slices.Contains(tried, e) {
+			tried = append(tried, e)
 		}
 	}
 }
@@ -52,16 +51,15 @@ func (f *forwarder) forwardServerStream(c *call) error {
 	if err := f.namespace.request(c.name, &request); err != nil {
 		return err
 	}
-	for left, resent := f.endpoints.healthy(), false; ; left-- {
+	for {
 		e, err := f.forwardServerStreamOnce(c, &request)
-		if e != nil && rpc.Unprocessed(err) && !resent { // the member sent a GOAWAY before the request arrived
-			left, resent = left+1, true
-			continue
-		}
-		if !servesNoClients(err) || left <= 1 {
+		if e == nil || !servesNoClients(err) && !rpc.Unprocessed(err) {
 			return err
 		}
 		f.endpoints.eject(e, err)
+		if !f.failedOn(c, e, err) {
+			return err
+		}
 	}
 }
 
@@ -70,7 +68,7 @@ func (f *forwarder) forwardServerStream(c *call) error {
 func (f *forwarder) forwardServerStreamOnce(c *call, request *frame) (*endpoint, error) {
 	ctx, cancel := context.WithCancel(c.ctx)
 	defer cancel()
-	out, e, err := f.endpoints.openStream(ctx, c.name)
+	out, e, err := f.endpoints.openStream(ctx, c.name, c.tried...)
 	if err != nil {
 		return e, err
 	}

@@ -22,7 +22,7 @@ const (
 	checkTimeout  = 2 * time.Second // timeout of one health check
 )
 
-// errUnhealthy moves a watch or the lease renewals away from a member that has failed its health check.
+// errUnhealthy moves the lease renewals away from a member that has failed its health check.
 var errUnhealthy = status.Error(codes.Unavailable, "the member is unhealthy and a healthy member is available")
 
 var (
@@ -37,6 +37,9 @@ func (es *endpoints) checkHealthUntil(ctx context.Context, e *endpoint, lost <-c
 		select {
 		case <-time.After(es.checkInterval):
 			es.checkHealth(ctx, e, lost)
+			if es.preferOther(e, 2) {
+				es.evictWatches(e)
+			}
 		case <-lost:
 			return
 		case <-ctx.Done():
@@ -97,6 +100,21 @@ func (es *endpoints) preferOther(e *endpoint, intervals int) bool {
 	return slices.ContainsFunc(es.all, func(other *endpoint) bool {
 		return other.ready && !other.loops && other.unhealthySince.IsZero()
 	})
+}
+
+// evictWatches moves all watches away from a member.
+func (es *endpoints) evictWatches(e *endpoint) {
+	es.mu.Lock()
+	defer es.mu.Unlock()
+	e.evict()
+	e.stay, e.evict = context.WithCancel(context.Background())
+}
+
+// onEviction arranges for the next evictWatches to call f, until stop is called.
+func (es *endpoints) onEviction(e *endpoint, f func()) (stop func() bool) {
+	es.mu.Lock()
+	defer es.mu.Unlock()
+	return context.AfterFunc(e.stay, f)
 }
 
 // loopMessage is the error text for an endpoint that points back to this proxy, which would forward

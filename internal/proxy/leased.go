@@ -13,7 +13,9 @@ import (
 )
 
 // Direct implements leasing.Members.
-func (f *forwarder) Direct() grpc.ClientConnInterface { return direct{f.endpoints, f.namespace} }
+func (f *forwarder) Direct() grpc.ClientConnInterface {
+	return direct{f.endpoints, f.namespace, f.endpoints.dialTimeout}
+}
 
 // Older implements leasing.Members.
 func (f *forwarder) Older(revision int64) bool {

@@ -1,9 +1,11 @@
 package proxy
 
 import (
+	"cmp"
 	"context"
 	"log/slog"
 	"net"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -27,19 +29,23 @@ import (
 type fakeMember struct {
 	fakeetcd.Unimplemented
 
-	history  *history
-	address  string
-	server   *fakeetcd.Server
-	came     atomic.Int64 // puts and ranges, including those that wait for mu
-	mu       sync.Mutex
-	tokens   []string // the tokens of the requests, in order
-	watches  int      // watches created at this member
-	renewals int
-	ranges   int
-	revision int64  // the revision of range responses
-	unheard  bool   // Watches receive no events.
-	refuse   error  // if not nil, the error of every request
-	denies   string // the reason for denying a watch
+	history          *history
+	address          string
+	server           *fakeetcd.Server
+	came             atomic.Int64 // puts and ranges, including those that wait for mu
+	mu               sync.Mutex
+	tokens           []string // the tokens of the requests, in order
+	watches          int      // open watches
+	streams          int      // open watch streams
+	maxWatches       int      // if not 0, further watches are rejected
+	resumable        int      // number of watches beyond maxWatches that are accepted with a start revision
+	progressRequests int
+	renewals         int
+	ranges           int
+	revision         int64  // the revision of range responses
+	unheard          bool   // Watches receive no events.
+	refuse           error  // if not nil, the error of every request
+	denies           string // the reason for denying a watch
 	// serializable records whether the last streamed range was serializable.
 	serializable   bool
 	held           chan struct{} // If not nil, renewals wait for it.
@@ -58,7 +64,8 @@ type history struct {
 	// asked, if not nil, runs before a progress response. deliver sends the pending events.
 	asked func(deliver func() error)
 	tick  chan struct{} // triggers a progress notification
-	probe func() error  // if not nil, runs before the response to a probe; an error ends the stream
+	// overtaken holds each progress response back until the next watch has been created, as etcd can.
+	overtaken atomic.Bool
 	// created, if not nil, runs between the creation of a watch and the response.
 	created func()
 }
@@ -208,120 +215,170 @@ func (f *fakeMember) Watch(s pb.Watch_WatchServer) error {
 			}
 		}
 	}()
-	w := fakeWatch{history: f.history, stream: s}
-	for {
-		if err := w.deliver(); err != nil {
-			return err
-		}
+	w := fakeStream{member: f, stream: s, watches: map[int64]*fakeWatch{}, synced: make(chan *fakeWatch)}
+	f.count(&f.streams, 1)
+	defer f.count(&f.streams, -1)
+	defer func() { f.count(&f.watches, -len(w.watches)) }()
+	for err := w.deliver(); err == nil; err = w.deliver() {
 		select {
 		case r := <-requests:
-			if err := w.deliver(); err != nil { // Send pending events first.
-				return err
-			}
-			f.mu.Lock()
-			denies := f.denies
-			if c := r.GetCreateRequest(); c != nil && c.WatchId == 0 {
-				f.watches++
-			}
-			f.mu.Unlock()
-			if denies != "" {
-				if err := w.send(&pb.WatchResponse{WatchId: -1, Created: true, Canceled: true, CancelReason: denies}); err != nil {
-					return err
-				}
-				continue
-			}
-			if err := w.respond(r); err != nil {
-				return err
+			if err = w.deliver(); err == nil { // Send pending events first.
+				err = w.respond(r)
 			}
 		case <-w.changed:
-		case <-w.late:
-			if err := w.catchUp(); err != nil {
-				return err
-			}
+		case one := <-w.synced:
+			err = w.catchUp(one)
 		case <-f.history.tick:
-			if w.late != nil || w.next == 0 {
-				continue
-			}
-			if err := w.send(&pb.WatchResponse{}); err != nil {
-				return err
+			for _, one := range w.watches {
+				if w.isSynced(one) {
+					err = w.send(&pb.WatchResponse{WatchId: one.id})
+				}
 			}
 		case <-lost:
-			return status.Error(codes.Unknown, "lost")
-		case err := <-ended:
+			err = status.Error(codes.Unknown, "lost")
+		case err = <-ended:
+		}
+		if err != nil {
 			return err
 		}
 	}
+	return s.Context().Err()
 }
 
-// fakeWatch is a stream with one watch and any number of probes.
-type fakeWatch struct {
-	history *history
+func (f *fakeMember) count(counter *int, n int) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	*counter += n
+}
+
+// fakeStream is a Watch stream of a fakeMember.
+type fakeStream struct {
+	member  *fakeMember
 	stream  pb.Watch_WatchServer
-	key     string
-	next    int64           // 0 if the watch is not created yet, or was canceled
-	newest  int64           // the newest revision that the stream has seen
-	changed <-chan struct{} // closed when there is a newer one
-	late    <-chan struct{} // A watch that starts in the past catches up when this is closed.
+	watches map[int64]*fakeWatch
+	nextID  int64
+	newest  int64             // the newest revision that the stream has seen
+	changed <-chan struct{}   // closed when there is a newer one
+	synced  chan *fakeWatch   // receives a watch that starts in the past when it may catch up
+	held    *pb.WatchResponse // see history.overtaken
 }
 
-func (w *fakeWatch) send(r *pb.WatchResponse) error {
+type fakeWatch struct {
+	id, start, next int64
+	key             string
+	late            bool // The watch has yet to catch up, or was canceled for a compaction.
+}
+
+func (w *fakeStream) send(r *pb.WatchResponse) error {
 	r.Header = &pb.ResponseHeader{Revision: w.newest}
 	return w.stream.Send(r)
 }
 
-// deliver sends the pending events, unless the watch has yet to catch up.
-func (w *fakeWatch) deliver() error {
-	from := w.next
-	if from == 0 || w.late != nil {
-		from = 1 << 40
-	}
-	var events []*mvccpb.Event
-	if events, w.newest, w.changed = w.history.from(from, w.key); len(events) == 0 {
-		return nil
-	}
-	w.next = events[len(events)-1].Kv.ModRevision + 1
-	return w.send(&pb.WatchResponse{Events: events})
-}
+// isSynced reports whether a member would report the watch's progress.
+func (w *fakeStream) isSynced(one *fakeWatch) bool { return !one.late && one.start <= w.newest }
 
-func (w *fakeWatch) respond(r *pb.WatchRequest) error {
-	switch create := r.GetCreateRequest(); {
-	case create != nil && create.WatchId != 0: // a probe
-		if w.history.probe != nil {
-			if err := w.history.probe(); err != nil {
-				return err
-			}
+// deliver sends the pending events of the watches that have caught up.
+func (w *fakeStream) deliver() error {
+	_, w.newest, w.changed = w.member.history.from(1<<40, "")
+	for _, one := range w.watches {
+		events, _, _ := w.member.history.from(one.next, one.key)
+		events = slices.DeleteFunc(events, func(e *mvccpb.Event) bool { return e.Kv.ModRevision > w.newest })
+		if one.late || len(events) == 0 {
+			continue
 		}
-		return w.send(&pb.WatchResponse{Created: true, WatchId: create.WatchId})
-	case create != nil:
-		w.key, w.next = string(create.Key), create.StartRevision
-		switch {
-		case w.next == 0:
-			w.next = w.newest + 1
-		case w.next <= w.newest:
-			w.late = w.history.behind()
+		one.next = events[len(events)-1].Kv.ModRevision + 1
+		if err := w.send(&pb.WatchResponse{WatchId: one.id, Events: events}); err != nil {
+			return err
 		}
-		if w.history.created != nil {
-			w.history.created()
-		}
-		return w.send(&pb.WatchResponse{Created: true})
-	case r.GetCancelRequest() != nil:
-		return w.send(&pb.WatchResponse{Canceled: true, WatchId: r.GetCancelRequest().WatchId})
-	case r.GetProgressRequest() != nil && w.late == nil:
-		if w.history.asked != nil {
-			w.history.asked(w.deliver)
-		}
-		return w.send(&pb.WatchResponse{WatchId: -1})
 	}
 	return nil
 }
 
-// catchUp starts to serve a watch that starts in the past.
-func (w *fakeWatch) catchUp() error {
-	w.late = nil
-	if begins := w.history.compactRevision(); w.next < begins {
-		w.next = 0
-		return w.send(&pb.WatchResponse{Canceled: true, CompactRevision: begins})
+func (w *fakeStream) respond(r *pb.WatchRequest) error {
+	f := w.member
+	if create := r.GetCreateRequest(); create != nil {
+		return w.create(create)
 	}
+	if cancel := r.GetCancelRequest(); cancel != nil {
+		if w.watches[cancel.WatchId] == nil {
+			return nil
+		}
+		delete(w.watches, cancel.WatchId)
+		f.count(&f.watches, -1)
+		return w.send(&pb.WatchResponse{Canceled: true, WatchId: cancel.WatchId})
+	}
+	defer f.count(&f.progressRequests, 1)
+	for _, one := range w.watches {
+		if !w.isSynced(one) {
+			return nil
+		}
+	}
+	if f.history.asked != nil {
+		f.history.asked(w.deliver)
+	}
+	if f.history.overtaken.Load() {
+		w.held = &pb.WatchResponse{Header: &pb.ResponseHeader{Revision: w.newest}, WatchId: -1}
+		return nil
+	}
+	return w.send(&pb.WatchResponse{WatchId: -1})
+}
+
+const reasonFull = "rpc error: code = ResourceExhausted desc = too many watchers"
+
+func (w *fakeStream) create(r *pb.WatchCreateRequest) error {
+	f := w.member
+	f.mu.Lock()
+	reason := f.denies
+	isFull := f.maxWatches > 0 && f.watches >= f.maxWatches
+	if r.StartRevision > 0 && f.watches < f.maxWatches+f.resumable {
+		isFull = false
+	}
+	f.mu.Unlock()
+	switch {
+	case r.StartRevision < 0:
+		reason = "etcdserver: mvcc: required revision has been compacted"
+	case isFull && r.StartRevision > 0: // as kvd does for a watch that may be resuming
+		return status.Error(codes.Unavailable, "too many watchers")
+	case isFull:
+		reason = reasonFull
+	}
+	if reason != "" {
+		return w.send(&pb.WatchResponse{WatchId: -1, Created: true, Canceled: true, CancelReason: reason})
+	}
+	one := &fakeWatch{id: cmp.Or(r.WatchId, w.nextID), key: string(r.Key), start: r.StartRevision, next: cmp.Or(r.StartRevision, w.newest+1)}
+	w.nextID++
+	w.watches[one.id] = one
+	f.count(&f.watches, 1)
+	if one.late = one.next <= w.newest; one.late {
+		ready, done := f.history.behind(), w.stream.Context().Done()
+		go func() {
+			select {
+			case <-ready:
+			case <-done:
+			}
+			select {
+			case w.synced <- one:
+			case <-done:
+			}
+		}()
+	}
+	if f.history.created != nil {
+		f.history.created()
+	}
+	err := w.send(&pb.WatchResponse{Created: true, WatchId: one.id})
+	if one.late && w.held != nil {
+		err = w.stream.Send(w.held)
+		w.held = nil
+	}
+	return err
+}
+
+// catchUp starts to serve a watch that starts in the past.
+func (w *fakeStream) catchUp(one *fakeWatch) error {
+	if begins := w.member.history.compactRevision(); one.next < begins {
+		return w.send(&pb.WatchResponse{WatchId: one.id, Canceled: true, CompactRevision: begins})
+	}
+	one.late = false
 	return nil
 }
 
@@ -371,6 +428,13 @@ func counted(f *fakeMember, what func() int) int {
 	return what()
 }
 
+func (f *fakeMember) awaitWatches(t *testing.T, n int) {
+	t.Helper()
+	testkit.Eventually(t, "the member has the expected number of watches", func() bool {
+		return counted(f, func() int { return f.watches }) == n
+	})
+}
+
 // startProxy starts a proxy in front of members, and returns a connection to it.
 func startProxy(t *testing.T, o Options, members ...*fakeMember) (*Proxy, *grpc.ClientConn) {
 	t.Helper()
@@ -409,4 +473,11 @@ var errDown = status.Error(codes.Unavailable, "etcdserver: no leader")
 
 func createRequest(r *pb.WatchCreateRequest) *pb.WatchRequest {
 	return &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: r}}
+}
+
+// limitedContext returns a context that ends a call for which no response arrives.
+func limitedContext(t *testing.T) context.Context {
+	ctx, cancel := context.WithTimeout(t.Context(), testkit.Timeout)
+	t.Cleanup(cancel)
+	return ctx
 }

@@ -34,7 +34,7 @@ type Options struct {
 	ReadOnly      bool          // reject writes
 	Refresh       time.Duration // interval of member discovery; must be positive
 	FailureWait   time.Duration // how long a failed endpoint stays ejected
-	DialTimeout   time.Duration // how long a call waits for a connected endpoint
+	DialTimeout   time.Duration // how long the proxy's own calls wait for a connected endpoint
 	CheckInterval time.Duration // interval of member health checks; 0 means 2 s
 
 	// Namespace, if not empty, is a prefix that the proxy adds to all keys.
@@ -108,7 +108,7 @@ func New(o Options, deps Dependencies) *Proxy {
 		deps:      deps,
 		log:       deps.Log,
 		endpoints: es,
-		members:   direct{es, o.Namespace},
+		members:   direct{es, o.Namespace, o.DialTimeout},
 		watches:   ws,
 		renewals:  newRenewals(es),
 		streams: &watchStreams{

@@ -171,13 +171,13 @@ func TestTheProxysOwnCallGoesToAnotherMemberIfItWasNotProcessed(t *testing.T) {
 	})
 }
 
-func TestErrorListsTheUnreachableEndpoints(t *testing.T) {
+func TestHealthCheckListsTheUnreachableEndpoints(t *testing.T) {
 	member := startFake(t, newHistory())
-	p, conn := startProxy(t, Options{}, member)
+	p, _ := startProxy(t, Options{}, member)
 	member.server.Stop()
 	testkit.Eventually(t, "the member is gone", func() bool { return p.Healthy() == 0 })
-	p.endpoints.dialTimeout = time.Millisecond
-	_, err := pb.NewKVClient(conn).Range(t.Context(), &pb.RangeRequest{Key: []byte("k")})
+	p.members.wait = time.Millisecond
+	err := p.Probe(t.Context(), true)
 	if want := "kvd proxy: no member of the cluster can be reached: " + member.address; status.Code(err) != codes.Unavailable ||
 		len(err.Error()) < len(want) || !slices.Contains([]string{"set aside", "connecting"}, p.Endpoints()[0].State) {
 		t.Errorf("got %v", err)
@@ -298,9 +298,7 @@ func TestWatchersOfOneKeyShareAnUpstreamWatch(t *testing.T) {
 		w.until(11)
 		w.exactly(2, 11)
 	}
-	if n := counted(member, func() int { return member.watches }); n != 1 {
-		t.Errorf("the member has %d watches", n)
-	}
+	member.awaitWatches(t, 1)
 }
 
 func TestHistoricalWatchMergesOnceItHasCaughtUp(t *testing.T) {
@@ -443,17 +441,7 @@ func TestProgressIsSentForTheWholeStream(t *testing.T) {
 	w := watchK(t, conn, 0)
 	h.put("k", "v")
 	w.until(2)
-	reported := make(chan struct{})
-	defer close(reported)
-	go func() { // Repeat the request, because one that gets no response for a second is dropped, as on a busy machine.
-		for w.stream.Send(askProgress) == nil {
-			select {
-			case <-reported:
-				return
-			case <-time.After(time.Second):
-			}
-		}
-	}()
+	testkit.Must(t, w.stream.Send(askProgress))
 	r, err := w.stream.Recv()
 	if err != nil || r.WatchId != -1 || r.Header.Revision != 2 || len(r.Events) > 0 {
 		t.Errorf("got %v, %v", r, err)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"slices"
 	"sync"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -121,6 +122,7 @@ func (rs *renewals) serve(in rpc.Stream) error {
 	}
 	ended := make(chan error, 1)
 	go func() { ended <- s.read(in, r) }() // exits when the call ends
+	defer s.withdraw(r)
 	done := false
 	for {
 		select {
@@ -179,6 +181,23 @@ func (s *renewalStream) renew(lease int64, client *renewalClient) {
 	if len(r.sent) == 0 && len(r.next) == 1 {
 		s.queueLocked(lease)
 	}
+}
+
+// withdraw drops a departed client's unsent renewals, which would otherwise pile up while no member is
+// reachable.
+func (s *renewalStream) withdraw(client *renewalClient) {
+	if len(client.slots) == 0 {
+		return
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for lease, r := range s.leases {
+		r.next = slices.DeleteFunc(r.next, func(other *renewalClient) bool { return other == client })
+		if len(r.sent)+len(r.next) == 0 {
+			delete(s.leases, lease)
+		}
+	}
+	s.queue = slices.DeleteFunc(s.queue, func(lease int64) bool { return s.leases[lease] == nil })
 }
 
 func (s *renewalStream) queueLocked(lease int64) {

@@ -111,7 +111,7 @@ func watchBriefly(t *testing.T, conn *grpc.ClientConn, h *history, lost bool) {
 
 // A stream with a small buffer creates and cancels watches while it requests progress. No event may
 // be missed, repeated or sent to a canceled watch, and no progress notification may cover an event
-// that is still to come.
+// that is still to come, or be behind an earlier notification.
 func TestStreamsOfManyWatchesGetConsistentResponses(t *testing.T) {
 	h := newHistory()
 	h.tick = make(chan struct{})
@@ -146,7 +146,7 @@ func TestStreamsOfManyWatchesGetConsistentResponses(t *testing.T) {
 		p.watches.mu.Lock()
 		defer p.watches.mu.Unlock()
 		var m dto.Metric
-		return len(p.watches.shared) == 0 && p.deps.Metrics.memberWatches.Write(&m) == nil && m.GetGauge().GetValue() == 0
+		return len(p.watches.shared)+len(p.watches.streams)+len(p.watches.catchingUp) == 0 && p.deps.Metrics.memberWatches.Write(&m) == nil && m.GetGauge().GetValue() == 0
 	})
 }
 
@@ -170,6 +170,7 @@ func exerciseStream(t *testing.T, conn *grpc.ClientConn, h *history, end time.Ti
 		return
 	}
 	all, requested, lastID := map[int64]*observedWatch{}, []*observedWatch{}, int64(0)
+	reported := int64(0)
 	for turn := 0; turn < 150 && time.Now().Before(end); turn++ {
 		silence.Reset(patience)
 		var r *pb.WatchRequest
@@ -213,6 +214,12 @@ func exerciseStream(t *testing.T, conn *grpc.ClientConn, h *history, end time.Ti
 				w.next = resp.Header.Revision + 1
 			}
 			continue
+		}
+		if !resp.Canceled && len(resp.Events) == 0 {
+			if resp.Header.Revision < reported {
+				t.Errorf("progress %d was reported after %d", resp.Header.Revision, reported)
+			}
+			reported = resp.Header.Revision
 		}
 		if err := checkResponse(all, resp, h); err != nil {
 			t.Error(err)

@@ -4,16 +4,11 @@ import (
 	"errors"
 	"io"
 	"slices"
-	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/base/wire"
-	"kvd/internal/state/watch/eager"
 )
-
-// headerTimeout is how long a cancellation waits for a current response header.
-const headerTimeout = 500 * time.Millisecond
 
 // receive handles the client's requests until the client closes its side. Like a member, it
 // responds to each request before it reads the next, because clients match create responses to
@@ -123,125 +118,8 @@ func (s *watchStream) cancel(id int64) {
 		return
 	}
 	s.forget(w)
-	queued := make(chan struct{})
-	s.shared.detachWithHeader(w, func(header []byte) {
-		s.push(newReply(header, id, flag(responseCanceled)))
-		close(queued)
-	})
-	select {
-	case <-queued: // the client's next request may now reuse the ID
-	case <-s.in.Context().Done():
-	}
-}
-
-// detachWithHeader detaches a client's watch and runs the callback exactly once with a current
-// response header. If no member responds within headerTimeout, it passes the newest known header.
-func (ws *watches) detachWithHeader(w *clientWatch, done func(header []byte)) {
-	ws.mu.Lock()
-	defer ws.mu.Unlock()
-	newest := w.header
-	if w.upstream != nil {
-		newest = w.upstream.header
-	}
-	h := &headerRequest{stream: w.stream, done: done}
-	h.subscription = subscription{subscriber: h, key: w.key}
-	h.late = time.AfterFunc(headerTimeout, func() {
-		ws.mu.Lock()
-		defer ws.mu.Unlock()
-		ws.detachLocked(&h.subscription)
-		h.complete(newest)
-	})
-	ws.attachLocked(&h.subscription, 0)
-	ws.detachLocked(&w.subscription)
-}
-
-// headerRequest is a subscriber that only needs the header of a member's response, and detaches
-// once it has it.
-type headerRequest struct {
-	subscription
-	stream *watchStream
-	late   *time.Timer
-	done   func(header []byte) // nil after it has been called
-}
-
-func (h *headerRequest) complete(header []byte) {
-	if done := h.done; done != nil {
-		h.done = nil
-		h.late.Stop()
-		done(header)
-	}
-}
-
-// created implements subscriber.
-func (h *headerRequest) created(header []byte) bool {
-	h.complete(header)
-	return false
-}
-
-// rejected implements subscriber.
-func (h *headerRequest) rejected(r *response) { h.complete(r.header) }
-
-// events implements subscriber. It is never called, because the subscriber detaches in created.
-func (*headerRequest) events(*response, bool) bool { return false }
-
-// lost implements subscriber.
-func (h *headerRequest) lost(err error) bool {
-	if err != nil {
-		h.stream.fail(err)
-	}
-	return err == nil
-}
-
-// progress handles a progress request. Once every upstream watch of the stream has reported its
-// progress, it responds with the lowest revision. As on a member, there is no response while any
-// watch lags or is waiting for its start revision.
-func (s *watchStream) progress() {
-	ws := s.shared
-	ws.mu.Lock()
-	defer ws.mu.Unlock()
-	if ws.isEager && s.eagerMode != eager.Off {
-		ws.eager.Requested(s)
-	}
-	upstreams := map[*upstreamWatch]bool{}
-	lagging := false
-	s.mu.Lock()
-	for _, w := range s.watches {
-		upstreams[w.upstream] = true
-		lagging = lagging || w.upstream == nil
-	}
-	s.mu.Unlock()
-	if lagging {
-		return
-	}
-	var lowest *response
-	left := len(upstreams)
-	for u := range upstreams {
-		u.requestProgressLocked(func(r *response) {
-			if lowest == nil || r.revision < lowest.revision {
-				lowest = r
-			}
-			left--
-			if left == 0 && s.reachesLocked(lowest.revision) {
-				s.notified = max(s.notified, lowest.revision)
-				s.push(newReply(lowest.header, -1, nil))
-			}
-		})
-	}
-}
-
-// reachesLocked reports whether a progress response at the given revision is accurate for every
-// watch on the stream. Each watch must have started by that revision. The watch must have received
-// all events up to the revision, which is not the case if it started lagging after the progress
-// request. And the watch must have received no newer events from a member that was further ahead.
-func (s *watchStream) reachesLocked(revision int64) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, w := range s.watches {
-		if w.upstream == nil || w.from > revision || w.next > revision+1 || max(w.next, w.upstream.next) <= revision {
-			return false
-		}
-	}
-	return true
+	header := s.shared.detachWithHeader(s.in.Context(), w)
+	s.push(newReply(header, id, flag(responseCanceled)))
 }
 
 // rejectionTail returns the tail of the response that rejects a create request.

@@ -70,59 +70,6 @@ func TestNoProgressIsSentForAWatchThatStartsToLag(t *testing.T) {
 	}
 }
 
-// A watch resumes at a member that is behind the previous one.
-func TestProgressIsMonotonic(t *testing.T) {
-	p, _ := startProxy(t, Options{}, startFake(t, newHistory()))
-	ws := p.watches
-	upstreamOf := func(next int64, of ...*subscription) *upstreamWatch {
-		u := &upstreamWatch{set: ws, cancel: func() {}, next: next, live: true, opened: true, subscriptions: map[*subscription]bool{}, wake: make(chan struct{}, 1)}
-		for _, s := range of {
-			s.upstream, u.subscriptions[s] = u, true
-		}
-		ws.shared[watchKey{}] = append(ws.shared[watchKey{}], u)
-		return u
-	}
-	s := &watchStream{shared: ws, limit: watchBuffer}
-	s.sender.Join(&p.streams.senders, nil, func() {})
-	w := &clientWatch{stream: s}
-	w.subscription = subscription{subscriber: w, confirmed: true, key: watchKey{progress: true}, next: 5}
-	s.watches = map[int64]*clientWatch{0: w}
-	ws.mu.Lock()
-	behind := upstreamOf(5, &subscription{subscriber: &headerRequest{}, confirmed: true, next: 5})
-	ahead := upstreamOf(12, &w.subscription) // It has been notified of progress to revision 11.
-	ahead.mergeLocked()
-	ws.mu.Unlock()
-	if w.upstream != behind {
-		t.Fatal("they have not met")
-	}
-	for revision, reported := range map[int64]bool{9: false, 11: true} {
-		s.queue = nil
-		behind.handle(&response{revision: revision, sameID: noID})
-		if reached := s.reachesLocked(revision); reached != reported || len(s.queue) > 0 != reported {
-			t.Errorf("progress %d was notified: %v, on request: %v, want %v", revision, len(s.queue) > 0, reached, reported)
-		}
-	}
-}
-
-// A progress request survives a check for overdue requests that runs right after it was sent, but
-// it does expire eventually.
-func TestProgressRequestExpiresOnlyAfterItsTimeout(t *testing.T) {
-	responses := 0
-	u := &upstreamWatch{set: &watches{}, opened: true, next: 1, subscriptions: map[*subscription]bool{{}: true}, wake: make(chan struct{}, 1)}
-	for looks, want := range []int{1, 2, 2} {
-		u.requestProgressLocked(func(*response) { responses++ })
-		if n := len(u.requests()); n != 1 {
-			t.Fatalf("%d requests are sent", n)
-		}
-		for range looks {
-			u.expireProgress()
-		}
-		if u.completeProgressLocked(&response{}); responses != want {
-			t.Errorf("after %d checks and a response, %d callbacks ran, want %d", looks, responses, want)
-		}
-	}
-}
-
 // A member behaves the same way.
 func TestNoProgressIsNotifiedBeforeTheStartRevision(t *testing.T) {
 	h := newHistory()

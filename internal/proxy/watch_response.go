@@ -105,6 +105,11 @@ func (r *response) staleToken() bool {
 		strings.HasSuffix(reason, "etcdserver: revision of auth store is old")
 }
 
+// exhausted reports whether the watch was rejected because of a limit on watchers.
+func (r *response) exhausted() bool {
+	return strings.HasPrefix(field(r.tail, responseReason), "rpc error: code = ResourceExhausted ")
+}
+
 // since returns the tail without the events before the given revision.
 func (r *response) since(revision int64) (tail []byte) {
 	for f := wire.Read(r.tail); f.Next(); {

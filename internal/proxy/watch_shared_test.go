@@ -4,7 +4,6 @@ import (
 	"log/slog"
 	"slices"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
@@ -64,16 +63,12 @@ func TestAWatchAfterACompactionSurvivesAFailover(t *testing.T) {
 	}
 	late := watchK(t, conn, 0)
 	h.compact(5)
-	watches := 0
-	for _, m := range members {
-		if n := counted(m, func() int { return m.watches }); n > 0 {
-			watches += n
-			m.server.Stop()
-		}
+	shared := members[0]
+	if counted(shared, func() int { return shared.watches }) == 0 {
+		shared = members[1]
 	}
-	if watches != 1 {
-		t.Fatalf("they have %d watches at members", watches)
-	}
+	shared.awaitWatches(t, 1)
+	shared.server.Stop()
 	if at := early.compactedAt(); at != 5 {
 		t.Errorf("canceled for a compaction at %d", at)
 	}
@@ -116,52 +111,43 @@ func TestCanceledWatchIsNotResumed(t *testing.T) {
 	}
 }
 
-// The member fails before it has confirmed the watch to the joining client, and the next member has
-// compacted the requested revision.
-func TestLateSubscriberIsCreatedBeforeItIsCanceledAsCompacted(t *testing.T) {
+// The member fails before it has confirmed the watch, and the next member has compacted the requested
+// revision.
+func TestWatchIsCreatedBeforeItIsCanceledAsCompacted(t *testing.T) {
 	h := newHistory()
-	var once sync.Once
-	h.probe = func() (err error) {
-		once.Do(func() {
-			h.compact(15)
-			err = status.Error(codes.Unknown, "lost")
-		})
-		return err
-	}
-	_, conn := startProxy(t, Options{}, startFake(t, h))
-	watchK(t, conn, 0)
+	members := []*fakeMember{startFake(t, h), startFake(t, h)}
 	for range 18 {
 		h.put("other", "v")
 	}
-	if at := watchK(t, conn, 10).compactedAt(); at != 15 {
+	stopped := make(chan struct{})
+	h.created = func() { <-stopped }
+	p, conn := startProxy(t, Options{}, members[0])
+	w := &testWatch{t: t, stream: testkit.Value(pb.NewWatchClient(conn).Watch(t.Context()))(t)}
+	testkit.Must(t, w.stream.Send(createRequest(&pb.WatchCreateRequest{Key: []byte("k"), StartRevision: 10})))
+	members[0].awaitWatches(t, 1)
+	h.compact(15)
+	p.endpoints.replace([]string{members[1].address})
+	members[1].awaitWatches(t, 1)
+	close(stopped)
+	if r, err := w.stream.Recv(); err != nil || !r.Created || r.Canceled {
+		t.Fatal(r, err)
+	}
+	if at := w.compactedAt(); at != 15 {
 		t.Errorf("canceled for a compaction at %d", at)
 	}
 }
 
 // The revision that such a watch reads next may be compacted.
 func TestAWatchThatHasLostItsMemberAdmitsNoSubscriber(t *testing.T) {
-	h := newHistory()
-	p, _ := startProxy(t, Options{}, startFake(t, h))
-	ws := p.watches
-	upstreamOf := func(next int64) (*upstreamWatch, *subscription) {
-		s := &subscription{subscriber: &clientWatch{}, confirmed: true, next: next}
-		u := &upstreamWatch{set: ws, cancel: func() {}, next: next, revision: next, live: true, opened: true, subscriptions: map[*subscription]bool{s: true}, wake: make(chan struct{}, 1)}
-		s.upstream = u
-		ws.shared[watchKey{}] = append(ws.shared[watchKey{}], u)
-		return u, s
-	}
-	lost, _ := upstreamOf(5)
-	lost.lost(nil)
-	well, s := upstreamOf(9)
-	ws.mu.Lock()
-	defer ws.mu.Unlock()
-	well.mergeLocked()
-	if s.upstream != well {
-		t.Error("it has left a member that serves it")
-	}
-	if lost.coversLocked(9) {
-		t.Error("another joins it")
-	}
+	member := startFake(t, newHistory())
+	p, conn := startProxy(t, Options{}, member)
+	watchK(t, conn, 0)
+	p.endpoints.replace(nil)
+	testkit.Eventually(t, "no watch can be shared", func() bool {
+		p.watches.mu.Lock()
+		defer p.watches.mu.Unlock()
+		return len(p.watches.shared) == 0
+	})
 }
 
 // The watch has resumed at a member that is behind.
@@ -261,7 +247,7 @@ func requestWatchK(t *testing.T, conn *grpc.ClientConn, header ...string) pb.Wat
 	return s
 }
 
-// This also holds if the watch joins one that a member has created but not yet confirmed.
+// This also holds beside a watch that a member has created but not yet confirmed.
 func TestWatchFromTheCurrentRevisionGetsNoEarlierEvents(t *testing.T) {
 	h, late := newHistory(), make(chan struct{})
 	h.created = func() { <-late }
@@ -274,8 +260,8 @@ func TestWatchFromTheCurrentRevisionGetsNoEarlierEvents(t *testing.T) {
 	testkit.Eventually(t, "both wait", func() bool {
 		p.watches.mu.Lock()
 		defer p.watches.mu.Unlock()
-		for _, upstreams := range p.watches.shared {
-			return len(upstreams[0].subscriptions) == 2
+		for _, streams := range p.watches.streams {
+			return len(streams[0].watches) == 2
 		}
 		return false
 	})
@@ -296,7 +282,7 @@ func TestWatchFromTheCurrentRevisionGetsNoEarlierEvents(t *testing.T) {
 type moveLog chan struct{}
 
 func (l moveLog) Write(line []byte) (int, error) {
-	if strings.Contains(string(line), "moving a watch to another member") {
+	if strings.Contains(string(line), "moving a watch stream to another member") {
 		select {
 		case l <- struct{}{}:
 		default:

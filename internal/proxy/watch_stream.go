@@ -39,7 +39,11 @@ type watchStream struct {
 	read    chan struct{}  // capacity 1; signals that the queue has space
 
 	eagerMode eager.Mode
-	notified  int64 // eager notifications must report a later revision; guarded by watches.mu
+
+	// watches.mu guards the remaining fields.
+	requests []progressRequest
+	reported int64 // the revision of the latest progress message of any kind
+	notified int64 // the revision of the latest one that concerned the whole stream
 }
 
 // clientWatch is one watch of a client. As in watchStream, the fields used for every event come
@@ -97,8 +101,11 @@ func (w *clientWatch) events(r *response, first bool) bool {
 			return true
 		}
 	}
-	if r.events == 0 { // A later eager notification must not be behind this periodic one.
-		w.stream.notified = max(w.stream.notified, r.revision-1)
+	if r.events == 0 { // a periodic progress notification
+		if r.revision < w.stream.reported {
+			return true
+		}
+		w.stream.reported = r.revision
 	}
 	m := r.same
 	if r.sameID != w.id || len(tail) != len(r.tail) {
@@ -223,6 +230,7 @@ func (s *watchStream) detachAll() {
 	s.mu.Unlock()
 	s.shared.mu.Lock()
 	s.shared.eager.Remove(s)
+	s.requests = nil
 	s.shared.mu.Unlock()
 	for _, w := range all {
 		s.shared.detach(&w.subscription)

@@ -1,309 +1,188 @@
 package proxy
 
 import (
-	"context"
-	"errors"
-	"io"
-	"slices"
-	"time"
-
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/metadata"
-	"google.golang.org/grpc/status"
-
-	"kvd/internal/base/clock"
-	"kvd/internal/state/watch/eager"
-	"kvd/internal/transport/rpc"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-const (
-	// progressTimeout is the maximum wait for a response to a progress request. A ticker enforces
-	// it, so a request may be abandoned after as little as half this time.
-	progressTimeout = time.Second
-	// The backoff between attempts to move a watch to another member.
-	watchBackoff, maxWatchBackoff = 50 * time.Millisecond, 2 * time.Second
-	// noLeaderTimeout is how long an established watch may be without a member before a caller that
-	// requires a leader gets errNoLeader. Members wait equally long for a leader, because
-	// recreating watches is expensive for clients.
-	noLeaderTimeout = 3 * time.Second
-)
+// maxSharedKeyBytes is the size of the largest key range that is watched on a shared stream. A member
+// ends a stream whose request exceeds its limit, which is always higher than this.
+const maxSharedKeyBytes = 256 << 10
 
 // upstreamWatch is a watch on a member that several subscribers share. If the member fails, the
 // watch resumes on another member at the next undelivered revision. See watches for its states and
 // invariants.
 type upstreamWatch struct {
-	set    *watches
-	key    watchKey
-	cancel context.CancelFunc
-
-	start         int64  // the requested start revision; 0 means the current revision
-	next          int64  // events before this revision were delivered; 0 until a member first responds
-	header        []byte // the response header with the highest revision
-	revision      int64  // the revision in header
+	key           watchKey
+	stream        *memberStream
 	subscriptions map[*subscription]bool
+	next          int64       // events before this revision were delivered; 0 until the current revision is known
+	lastProgress  *response   // the latest progress response or notification, or nil
+	fragments     []*response // fragments of an incomplete response
+	rejections    int         // how often members had no room for the watch since it was last open
 
-	wake         chan struct{} // capacity 1; signals that there are requests to send
-	progress     queryBatch    // progress requests
-	progressLate bool          // the pending progress request was sent before the last tick
-	lastProgress *response     // the latest progress response or notification, or nil
-	joins        queryBatch    // probes for subscribers that joined after the watch was created
-	fragments    []*response   // fragments of an incomplete response
-	createSent   bool          // the create request was sent, so a member may already have created the watch
-	opened       bool          // the current member has created the watch
-	live         bool          // the watch has caught up, so no compaction can overtake it
+	opened      bool  // the current member has created the watch
+	live        bool  // the watch is open and has caught up, so no compaction can overtake it
+	id          int64 // the member's ID for the open watch
+	openedAt    int64 // the member's revision when it created the watch
+	askedBefore int   // number of progress requests that preceded the create request on the stream
 }
 
-// endIfUnusedLocked ends the upstream watch if it has no subscriptions and no pending progress
-// requests.
-func (u *upstreamWatch) endIfUnusedLocked() {
-	if len(u.subscriptions) == 0 && !u.progress.any() {
-		u.endLocked()
+// placeLocked adds the watch to a member stream.
+func (u *upstreamWatch) placeLocked(ws *watches, key streamKey) {
+	if len(u.key.key)+len(u.key.end) > maxSharedKeyBytes {
+		key.only = u
 	}
+	m := ws.streamLocked(key)
+	u.stream = m
+	m.watches[u] = true
+	m.waiting = append(m.waiting, u)
+	m.signal()
 }
 
-// endLocked cancels the upstream watch and removes it from the set. It may be called more than
-// once.
-func (u *upstreamWatch) endLocked() {
-	u.cancel()
-	all := u.set.shared[u.key]
-	at := slices.Index(all, u)
-	if at < 0 {
+// createLocked asks the member to create the watch at a start revision.
+func (u *upstreamWatch) createLocked(start int64) {
+	request := &pb.WatchCreateRequest{
+		Key: []byte(u.key.key), RangeEnd: []byte(u.key.end), StartRevision: start,
+		PrevKv: u.key.prevKV, Fragment: u.key.fragment, ProgressNotify: true,
+	}
+	if u.key.noPut {
+		request.Filters = append(request.Filters, pb.WatchCreateRequest_NOPUT)
+	}
+	if u.key.noDel {
+		request.Filters = append(request.Filters, pb.WatchCreateRequest_NODELETE)
+	}
+	m := u.stream
+	u.askedBefore = m.asked
+	m.createLocked(request, func(r *response) {
+		switch {
+		case m.watches[u] && r.canceled:
+			u.rejectedLocked(r)
+		case m.watches[u]:
+			u.createdLocked(r, start)
+		case !r.canceled: // the watch has ended in the meantime
+			m.cancelLocked(r.id)
+		}
+	})
+}
+
+// createdLocked handles the response to a create request with the given start revision.
+func (u *upstreamWatch) createdLocked(r *response, start int64) {
+	m := u.stream
+	ws := m.set
+	if u.next == 0 {
+		u.next = r.revision + 1
+	}
+	needsHistory := u.next <= r.revision
+	if needsHistory && start == 0 && u.mergeTargetLocked() == nil {
+		m.cancelLocked(r.id)
+		u.createLocked(u.next)
 		return
 	}
-	u.set.metrics.memberWatches.Dec()
-	u.set.shared[u.key] = slices.Delete(all, at, at+1)
-	if len(all) == 1 {
-		delete(u.set.shared, u.key)
-	}
-}
-
-// run keeps the watch open on one member after another until ctx is done.
-func (u *upstreamWatch) run(ctx context.Context) {
-	wait := watchBackoff
-	var reached time.Time // when a member was last connected; zero if the watch was never established
-	for ctx.Err() == nil {
-		responded, err := u.follow(ctx)
-		u.lost(nil)
-		if ctx.Err() != nil {
-			return
-		}
-		if responded {
-			wait = watchBackoff
-		}
-		healthy := u.set.endpoints.healthy() > 0
-		if responded || healthy && !reached.IsZero() {
-			reached = time.Now()
-		}
-		if !healthy && u.key.caller.requiresLeader() && time.Since(reached) >= u.set.noLeaderTimeout {
-			err = errNoLeader // no member is reachable
-		}
-		if isPermanent(err) {
-			u.lost(err)
-			return
-		}
-		u.set.log.Debug("moving a watch to another member", "error", err)
-		_ = clock.Sleep(ctx, wait)
-		wait = min(2*wait, maxWatchBackoff)
-	}
-}
-
-// errNoLeader is etcd's error for callers that require a leader.
-var errNoLeader = status.Error(codes.Unavailable, "etcdserver: no leader")
-
-// isPermanent reports whether another member would return the same error.
-func isPermanent(err error) bool {
-	switch status.Code(err) {
-	case codes.Unavailable:
-		return status.Convert(err).Message() == status.Convert(errNoLeader).Message()
-	case codes.FailedPrecondition:
-		return !servesNoClients(err)
-	case codes.Canceled, codes.Unknown, codes.Internal, codes.DeadlineExceeded, codes.ResourceExhausted, codes.OK:
-		return false
-	}
-	return true
-}
-
-// lost notifies the subscribers that the stream to the member has failed. If err is not nil, the
-// failure is permanent and the upstream watch ends.
-func (u *upstreamWatch) lost(err error) {
-	u.set.mu.Lock()
-	defer u.set.mu.Unlock()
-	u.live = false // prevent other subscriptions from joining or merging into this watch
+	u.opened = true
+	u.live = !needsHistory
+	u.id = r.id
+	u.openedAt = r.revision
+	u.rejections = 0
+	m.byID[u.id] = u
+	ws.shared[u.key] = append(ws.shared[u.key], u)
 	for s := range u.subscriptions {
-		if !s.subscriber.lost(err) {
+		if s.confirmed {
+			continue
+		}
+		s.confirmed = true
+		s.next = u.next
+		if !s.subscriber.created(r.header) {
 			u.removeLocked(s)
 		}
 	}
-	if err != nil {
-		u.endLocked()
+	u.mergeLocked()
+	u.endIfUnusedLocked()
+	if u.opened && !u.live {
+		ws.catchingUp[u] = true
+		ws.scheduleRetryLocked()
+	}
+}
+
+// rejectedLocked handles the rejection of a create request. If the member has no room for the
+// watch, its stream stops growing, and the watch tries other streams, which may reach other members.
+//
+// A member has more room for a watch with a start revision, which may come from a failed member. But it
+// ends the whole stream if that room is exhausted too, so such attempts use separate streams.
+func (u *upstreamWatch) rejectedLocked(r *response) {
+	m := u.stream
+	if r.exhausted() {
+		m.capacity = len(m.watches) - 1
+		u.rejections++
+		key := m.key
+		key.resuming = u.next > 0
+		if key != m.key || u.rejections < m.set.endpoints.healthy() {
+			delete(m.watches, u)
+			m.endIfUnusedLocked()
+			u.placeLocked(m.set, key)
+			return
+		}
+	}
+	u.canceledLocked(r)
+}
+
+// closeLocked removes the watch from its member. That is also necessary after the member has canceled
+// it, because the member would otherwise keep its ID and ignore the stream's progress requests.
+func (u *upstreamWatch) closeLocked() {
+	if !u.opened {
 		return
 	}
-	u.endIfUnusedLocked()
+	u.opened = false
+	u.live = false
+	u.fragments = nil
+	u.stream.cancelLocked(u.id)
+	removeFrom(u.stream.set.shared, u.key, u)
+	delete(u.stream.set.catchingUp, u)
 }
 
-// follow runs the watch on one member until the stream fails or the watch ends.
-func (u *upstreamWatch) follow(ctx context.Context) (responded bool, err error) {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	if u.set.isEager && u.key.progress {
-		ctx = metadata.AppendToOutgoingContext(ctx, eager.Key, string(eager.Marked))
+// endIfUnusedLocked ends the watch if it has no subscriptions. It may be called more than once.
+func (u *upstreamWatch) endIfUnusedLocked() {
+	m := u.stream
+	if len(u.subscriptions) > 0 || !m.watches[u] {
+		return
 	}
-	out, e, err := u.set.endpoints.openStream(ctx, rpc.Watch)
-	if err != nil {
-		return false, err
-	}
-	if err := out.SendMsg(u.request()); err != nil && !errors.Is(err, io.EOF) {
-		return false, err
-	}
-	responses := make(chan *response)
-	broken := make(chan error, 1)
-	go func() { broken <- u.receive(ctx, out, responses) }()
-	defer func() { cancel(); <-broken }() //nolint:errcheck // the error has already been returned
-	ticker := time.NewTicker(progressTimeout / 2)
-	defer ticker.Stop()
-	for {
-		select {
-		case r := <-responses:
-			responded = true
-			if u.handle(r) {
-				return responded, nil
-			}
-		case <-u.wake:
-		case <-ticker.C:
-			if u.set.endpoints.preferOther(e, 2) {
-				return responded, errUnhealthy
-			}
-			u.expireProgress()
-		case err := <-broken:
-			broken <- err
-			if status.Code(err) == codes.Unavailable && !isPermanent(err) || servesNoClients(err) {
-				u.set.endpoints.eject(e, err)
-			}
-			return responded, err
-		case <-ctx.Done():
-			return responded, ctx.Err()
-		}
-		for _, request := range u.requests() {
-			if err := out.SendMsg(request); err != nil && !errors.Is(err, io.EOF) {
-				return responded, err
-			}
-		}
-	}
+	u.closeLocked()
+	delete(m.watches, u)
+	m.set.metrics.memberWatches.Dec()
+	m.endIfUnusedLocked()
 }
 
-// receive parses the member's responses and sends them to the channel.
-func (u *upstreamWatch) receive(ctx context.Context, out grpc.ClientStream, to chan<- *response) error {
-	for {
-		var in frame
-		if err := out.RecvMsg(in.message()); err != nil {
-			if errors.Is(err, io.EOF) {
-				err = status.Error(codes.Unavailable, "the member closed the watch stream")
-			}
-			return err
-		}
-		if err := u.set.namespace.response(rpc.Watch, &in); err != nil {
-			return err
-		}
-		data := in.Data.Materialize()
-		in.free()
-		r, err := parseResponse(data)
-		if err != nil {
-			return err
-		}
-		select {
-		case to <- r:
-		case <-ctx.Done():
-			return ctx.Err()
-		}
-	}
-}
-
-// handle processes one response, and reports whether the upstream watch has ended.
-func (u *upstreamWatch) handle(r *response) (ended bool) {
-	u.set.mu.Lock()
-	defer u.set.mu.Unlock()
-	if u.opened && (r.created || r.id == probeID) {
-		u.probedLocked(r)
-		return false
-	}
-	if r.canceled {
-		u.canceledLocked(r)
-		return true
-	}
-	if r.revision >= u.revision { // otherwise this member is behind the previous one
-		u.header = r.header
-		u.revision = r.revision
-	}
+// handleLocked processes a response to the open watch.
+func (u *upstreamWatch) handleLocked(r *response) {
 	switch {
-	case r.created:
-		u.opened = true
-		u.createdLocked(r)
-	case r.events > 0 || r.fragment:
+	case r.canceled:
+		u.canceledLocked(r)
+	case r.fragment:
 		u.fragments = append(u.fragments, r)
-		if !r.fragment {
-			u.deliverLocked()
-		}
-	case r.id == -1:
-		u.progressedLocked(r)
-		u.completeProgressLocked(r)
-		u.set.eager.Advanced()
-	case r.id == eager.MarkedID:
-		u.progressedLocked(r)
-		u.set.eager.Advanced()
+	case r.events > 0:
+		u.fragments = append(u.fragments, r)
+		u.deliverLocked()
 	default:
 		u.progressedLocked(r)
 		for s := range u.subscriptions {
 			// skip a subscription that has newer events from a member that was ahead
-			if s.key.progress && s.confirmed && s.from <= r.revision && s.next <= r.revision+1 {
+			if s.key.progress && s.from <= r.revision && s.next <= r.revision+1 {
 				s.subscriber.events(r, false)
 			}
 		}
 	}
 	u.mergeLocked()
-	return false
 }
 
-// canceledLocked passes a cancellation to the subscribers and ends the upstream watch. Two kinds
-// of subscribers move to another upstream watch instead: those that need none of the compacted
-// revisions, and those that joined late and are still unconfirmed. The latter cannot be canceled
-// yet, because a client must see its watch created before it is canceled.
+// canceledLocked passes a cancellation to the subscribers and ends the upstream watch. Subscribers
+// that need none of the compacted revisions get another upstream watch instead.
 func (u *upstreamWatch) canceledLocked(r *response) {
-	var spared []*subscription
 	for s := range u.subscriptions {
 		u.removeLocked(s)
-		if r.compact != 0 && s.next >= r.compact || !s.confirmed && !r.created {
-			if s.subscriber.lost(nil) {
-				spared = append(spared, s)
-			}
-			continue
-		}
-		s.subscriber.rejected(r)
-	}
-	u.endLocked()
-	for _, s := range spared {
-		from := s.next
-		if from == fromNow {
-			from = 0
-		}
-		u.set.attachLocked(s, from)
-	}
-}
-
-// createdLocked handles the member's response to the create request.
-func (u *upstreamWatch) createdLocked(r *response) {
-	u.live = max(u.next, u.start) > r.revision || u.next == 0 && u.start == 0
-	if u.next != 0 {
-		return // the watch was resumed, not newly created
-	}
-	u.next = u.start
-	if u.start == 0 {
-		u.next = r.revision + 1
-	}
-	for s := range u.subscriptions {
-		s.next = max(s.next, u.next)
-		if !s.confirmed && s.next != fromNow {
-			u.confirmLocked(s, r.header)
+		switch {
+		case r.compact == 0 || s.next < r.compact:
+			s.subscriber.rejected(r)
+		case s.subscriber.lost(nil):
+			u.stream.set.attachLocked(s, s.next, false)
 		}
 	}
 	u.endIfUnusedLocked()
@@ -312,8 +191,15 @@ func (u *upstreamWatch) createdLocked(r *response) {
 // progressedLocked records that all events up to the response's revision have arrived.
 func (u *upstreamWatch) progressedLocked(r *response) {
 	u.next = max(u.next, r.revision+1)
-	u.live = true
 	u.lastProgress = r
+	u.caughtUpLocked()
+}
+
+func (u *upstreamWatch) caughtUpLocked() {
+	if !u.live {
+		u.live = true
+		delete(u.stream.set.catchingUp, u)
+	}
 }
 
 // deliverLocked delivers a complete response, with all of its fragments, to the subscribers.
@@ -322,17 +208,13 @@ func (u *upstreamWatch) deliverLocked() {
 	u.fragments = nil
 	first := fragments[0].first
 	last := fragments[len(fragments)-1].last
-	u.live = u.live || last >= fragments[len(fragments)-1].revision
-	var missed []*subscription
+	if last >= fragments[len(fragments)-1].revision {
+		u.caughtUpLocked()
+	}
 	passed := 0
 	for s := range u.subscriptions {
 		switch {
 		case s.next > last:
-		case !s.confirmed: // the subscriber's permission has not been confirmed yet
-			u.removeLocked(s)
-			if s.subscriber.lost(nil) {
-				missed = append(missed, s)
-			}
 		case s.passLocked(fragments):
 			s.next = last + 1
 			passed++
@@ -341,11 +223,8 @@ func (u *upstreamWatch) deliverLocked() {
 			u.removeLocked(s)
 		}
 	}
-	u.set.metrics.events.Add(float64(passed))
+	u.stream.set.metrics.events.Add(float64(passed))
 	u.next = max(u.next, last+1)
-	for _, s := range missed {
-		u.set.attachLocked(s, s.next)
-	}
 	u.endIfUnusedLocked()
 }
 

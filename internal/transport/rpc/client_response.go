@@ -226,6 +226,13 @@ func Unprocessed(err error) bool {
 	return is
 }
 
+// Refused reports whether the server rejected a Client's call with REFUSED_STREAM, which means that it
+// has too many open requests. Such a call is also Unprocessed.
+func Refused(err error) bool {
+	e, _ := errors.AsType[unprocessedError](err)
+	return errors.Is(e.error, http2.ResetError(xhttp2.ErrCodeRefusedStream))
+}
+
 // abortStatus converts an http2.Abort to a status. It returns other errors unchanged.
 func abortStatus(err error) error {
 	abort, ok := errors.AsType[*http2.Abort](err)
