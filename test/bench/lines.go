@@ -77,6 +77,7 @@ func lines() []line {
 		memoryLines("Memory after equal work: Kubernetes traffic, mean of three members", "memkubernetes", atMost(0.9)),
 		memoryLines("Memory after equal work: puts and gets through a proxy", "memproxy", atMost(1)),
 		populationLines(),
+		proxyWatchesLines(),
 		fleetLines(),
 		catchUpLines(),
 		serialLines("Serial stages of one member, 512 callers", "serial"),

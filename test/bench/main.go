@@ -142,6 +142,9 @@ func measure(ctx context.Context, o options, log io.Writer) (*results, error) {
 	if err == nil {
 		err = c.proxyRounds(ctx)
 	}
+	if err == nil && o.wants(proxyWatchesName) {
+		err = c.proxyWatches(ctx)
+	}
 	if err == nil && o.wants(restartName) {
 		err = c.restarts(ctx)
 	}

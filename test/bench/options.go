@@ -318,5 +318,5 @@ func workloadNames() []string {
 	}
 	names = append(names, peerWorkloadNames()...)
 	names = append(names, podsWorkloadNames()...)
-	return append(names, smallCompactName, defragName, restartName, transferName, sizesName)
+	return append(names, proxyWatchesName, smallCompactName, defragName, restartName, transferName, sizesName)
 }
