@@ -129,7 +129,7 @@ func watchOverGRPC(t *testing.T, m *oracle.Member) nextResponse {
 	}
 }
 
-// watchOverJSON also requires that no HTTP chunk holds more than one response, because etcd3gw decodes each
+// watchOverJSON also requires that an HTTP chunk holds exactly one response, because etcd3gw decodes each
 // chunk as one JSON value. Package http would hide the chunks.
 func watchOverJSON(t *testing.T, m *oracle.Member) nextResponse {
 	t.Helper()

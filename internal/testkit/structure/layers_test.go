@@ -18,10 +18,10 @@ type layer struct {
 
 // layers lists the lowest layer first. Directories group packages by subject, so one directory can span several layers.
 var layers = []layer{
-	{"utilities", `api/admission api/usage base/atomicfile base/clock base/etcdversion base/invariant base/metric base/prefetch
+	{"utilities", `api/admission api/usage base/atomicfile base/clock < systemd base/etcdversion base/invariant base/metric base/prefetch
 		base/prose base/roff base/table base/bounded < base/textfile < base/pemfile < base/terminal < base/shell < base/terminal/progress
 		base/bytesize base/threshold base/userpath base/wire
-		cluster/kvhash cluster/procedure cluster/quorum doctor/notice doctor/symptom storage/entries storage/vfs systemd
+		cluster/kvhash cluster/procedure cluster/quorum doctor/notice doctor/symptom storage/entries storage/vfs
 		cluster/hoststate pki/clientcert state/watch/eager transport/localhost transport/srv`},
 	{"I/O", `api/credential cluster/restart/rolling daemon/logging daemon/memlimit storage/datadir storage/store storage/wal
 		transport/httpproxy transport/listen transport/http2 < transport/rpc`},
