@@ -68,8 +68,8 @@ func (r *reader) chargeLateFrame() error {
 	return r.chargeEmptyFrame()
 }
 
-// chargeReset charges the client for a request that was reset before its response, either by the
-// client or because of the client's protocol error.
+// chargeReset charges the client for a request that it has reset before any response, or that was
+// reset because of the client's protocol error.
 func (r *reader) chargeReset() error {
 	if !r.resets.spend(1) {
 		return http2.ConnectionError(http2.ErrCodeEnhanceYourCalm)

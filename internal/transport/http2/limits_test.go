@@ -93,6 +93,41 @@ func TestEarlyResponseResetsTheStreamOnlyWithEndsRequest(t *testing.T) {
 	}
 }
 
+// streamingExchange begins its response at once, and never ends it.
+type streamingExchange struct{ echoExchange }
+
+func (e *streamingExchange) Begin(h *Header, _ string, _ time.Time) {
+	e.header = h
+	if h.Path == "/stream" {
+		_ = e.Send(&Response{Header: []hpack.HeaderField{{Name: ":status", Value: "200"}}, Head: []byte("x")})
+	}
+}
+
+func TestOnlyResetsBeforeAResponseAreLimited(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		o := echoOptions()
+		o.New = func(any) Exchange { return &streamingExchange{} }
+		_, l, stop := inMemory(t, o)
+		defer stop()
+		c := greet(t, dialInMemory(t, l))
+		const streams = 2 * resetsBurst
+		c.plain("/stream")
+		for i := range uint32(streams) {
+			c.ok(c.open(i, false))
+			await[*http2.DataFrame](c)
+			c.ok(c.WriteRSTStream(2*i+1, http2.ErrCodeCancel))
+		}
+		c.plain("/never")
+		for i := uint32(streams); i <= streams+resetsBurst; i++ {
+			c.ok(c.open(i, false))
+			c.ok(c.WriteRSTStream(2*i+1, http2.ErrCodeCancel))
+		}
+		if f := await[*http2.GoAwayFrame](c); f.ErrCode != http2.ErrCodeEnhanceYourCalm || f.LastStreamID != 2*(streams+resetsBurst)+1 {
+			t.Errorf("got %v after stream %d", f.ErrCode, f.LastStreamID)
+		}
+	})
+}
+
 // Any number of requests may end after their responses. Clients do not end their requests one at a
 // time, and some reset a request once they have the response.
 func TestRequestsMayEndAfterTheirResponses(t *testing.T) {

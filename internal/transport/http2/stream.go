@@ -32,6 +32,7 @@ type Stream struct {
 	held         bool // see Hold
 	widened      bool // the window reduction of narrowWindow has been undone for this stream
 	remoteClosed bool // the client has closed its side
+	responded    bool // the response has begun
 	closed       bool // nothing more will be sent
 	trailerKnown bool // the response is complete; the stream ends once the queue is sent
 	dataEnd      bool // if there is no trailer, an empty DATA frame ends the stream
@@ -101,6 +102,7 @@ func (s *Stream) Send(resp *Response) error {
 	}
 	c.sentSincePing = true
 	if resp.Header != nil {
+		s.responded = true
 		c.out.appendHeaders(s.id, resp.Header, resp.Last && resp.Trailer == nil)
 	}
 	window := c.out.sendWindow
