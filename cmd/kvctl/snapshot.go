@@ -166,7 +166,7 @@ func databaseBytes(ctx context.Context, s *session, c *clientv3.Client) int64 {
 	}
 	ctx, cancel := context.WithTimeout(ctx, s.Timeout)
 	defer cancel()
-	// c.Status would open another connection, and a starting member would dismiss the idle one.
+	// c.Status would open another connection.
 	status, err := pb.NewMaintenanceClient(c.ActiveConnection()).Status(ctx, &pb.StatusRequest{}, grpc.WaitForReady(true))
 	if err != nil {
 		return 0

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"time"
 
@@ -119,10 +120,25 @@ func (s *session) survey(ctx context.Context, client *doctor.Client) (*doctor.Cl
 		return nil, cli.Failf(cli.ExitInterrupted, "interrupted")
 	case errors.As(err, &dialErr):
 		return nil, s.explainLogin(ctx, dialErr)
+	case errors.Is(err, context.DeadlineExceeded) && s.anyIsSilent(ctx):
+		return nil, s.clusterError(cli.ExitError, fmt.Errorf("%w: one possible cause is a starting member, "+
+			"which is silent until it has caught up; "+
+			"on its host, \"sudo kvctl doctor\" without --endpoints shows what it is waiting for", err))
 	case err != nil:
 		return nil, s.clusterError(cli.ExitError, err)
 	}
 	return v, nil
+}
+
+// anyIsSilent reports whether an endpoint other than the local socket neither refuses a connection nor fails
+// its TLS handshake.
+func (s *session) anyIsSilent(ctx context.Context) bool {
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	return !s.UsesLocalSocket() && slices.ContainsFunc(s.Spec.Endpoints, func(endpoint string) bool {
+		err := s.CheckReachable(ctx, endpoint)
+		return err == nil || errors.Is(err, context.DeadlineExceeded)
+	})
 }
 
 // explainLogin adds the likely cause to the error if a login timed out or found no leader.
@@ -134,10 +150,10 @@ func (s *session) explainLogin(ctx context.Context, failed *cli.Error) error {
 		err := fmt.Errorf("%w: cannot verify a server's certificate: x509: %s", failed.Err, cause)
 		return &cli.Error{Code: failed.Code, Hint: failed.Hint, Err: err}
 	}
-	if !s.AnyReachable(ctx) {
+	if !s.anyIsSilent(ctx) && !s.AnyReachable(ctx) {
 		return failed
 	}
-	err := fmt.Errorf("%w: logging in needs a quorum and an endpoint that can write; to avoid the login, "+
+	err := fmt.Errorf("%w: logging in needs a quorum and an endpoint that can write, which a starting member cannot; to avoid the login, "+
 		"run \"sudo kvctl status\" on a member's host without --user and --endpoints, which uses the local socket", failed.Err)
 	return &cli.Error{Code: failed.Code, Hint: failed.Hint, Err: err}
 }

@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"errors"
-	"net/http"
 	"os"
 	"os/exec"
 	"slices"
@@ -39,36 +38,19 @@ func TestHungMemberDoesNotHideTheOthers(t *testing.T) {
 	t.Errorf("exit %d:\n%s%s", r.code, r.out, r.errs)
 }
 
-// unlisted is a member that never returns its member list.
-type unlisted struct{ fake }
-
-func (*unlisted) MemberList(ctx context.Context, _ *pb.MemberListRequest) (*pb.MemberListResponse, error) {
-	<-ctx.Done()
-	return nil, ctx.Err()
-}
-
-// unresponsive is a member that returns neither its member list nor its status.
-type unresponsive struct{ unlisted }
-
-func (*unresponsive) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusResponse, error) {
-	<-ctx.Done()
-	return nil, ctx.Err()
-}
-
-func TestASilentMemberIsRecognizedAsStartingByItsMetrics(t *testing.T) {
+func TestASilentPortIsExplainedAsAPossiblyStartingMember(t *testing.T) {
 	t.Parallel()
-	metrics := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.Write([]byte("kvd_starting 1\n")) })
-	a, starting := newFakeWithPages(t), fakeetcd.StartWithPages(t, &unresponsive{}, metrics)
-	a.ends = []string{"http://" + a.addr, "http://" + starting.Addr}
-	for endpoint, want := range map[string]string{a.addr: "is starting and has not caught up", starting.Addr: "is up, but has not joined"} {
+	a, silent := newFakeWithPages(t), listenOnLoopback(t).Addr().String()
+	a.ends = []string{"http://" + a.addr, "http://" + silent}
+	for _, args := range [][]string{{"status", silent}, {"doctor", silent}, {"doctor", a.addr}, {"status", "https://" + silent, "--user=root:x", "--dial-timeout=200ms"}} {
 		var r result
-		for _, limit := range retryTimeouts {
-			r = runInProcess(t, exchange{}, []string{"status", "--endpoints", endpoint, "--command-timeout", limit})
-			if strings.Contains(r.out+r.errs, want) {
+		for _, limit := range retryTimeouts { // The responsive member may need longer.
+			r = runInProcess(t, exchange{}, append([]string{args[0], "--endpoints", args[1], "--command-timeout", limit}, args[2:]...))
+			if args[1] != a.addr || r.out != "" {
 				break
 			}
 		}
-		testkit.Contains(t, r.out+r.errs, want)
+		testkit.Contains(t, r.out+r.errs, "a starting member")
 	}
 }
 

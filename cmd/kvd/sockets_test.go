@@ -1,6 +1,7 @@
 package main
 
 import (
+	"encoding/base64"
 	"fmt"
 	"io"
 	"net"
@@ -56,6 +57,41 @@ func TestInheritedSocketsReplaceConfiguredListeners(t *testing.T) {
 		}
 		p.stop(t)
 	}
+}
+
+// systemd holds the socket while the member restarts.
+func TestARequestThatWasAbandonedAtAnInheritedSocketNeverTakesEffect(t *testing.T) {
+	client, at := socket(t)
+	send := func(key string) net.Conn {
+		conn := testkit.Value(net.Dial("tcp", at))(t)
+		body := fmt.Sprintf(`{"key":%q}`, base64.StdEncoding.EncodeToString([]byte(key)))
+		testkit.Value(fmt.Fprintf(conn, "POST /v3/kv/put HTTP/1.0\r\nContent-Length: %d\r\n\r\n%s", len(body), body))(t)
+		return conn
+	}
+	var halfClosed []net.Conn
+	for range 50 {
+		send("abandoned").Close()
+		conn := send("abandoned")
+		defer conn.Close()
+		testkit.Must(t, conn.(*net.TCPConn).CloseWrite())
+		halfClosed = append(halfClosed, conn)
+	}
+	waiting := send("waiting")
+	defer waiting.Close()
+	p := launch(t, withSockets(t, "client", []*os.File{client}, "--config-file=/dev/null", "--name=n1", "--data-dir="+t.TempDir(),
+		"--listen-peer-urls=http://127.0.0.1:0", "--initial-advertise-peer-urls=http://127.0.0.1:2"))
+	responseOf := func(conn net.Conn) string {
+		testkit.Must(t, conn.SetDeadline(time.Now().Add(testkit.Timeout)))
+		return string(testkit.Value(io.ReadAll(conn))(t))
+	}
+	testkit.Contains(t, responseOf(waiting), "200 OK")
+	for _, conn := range halfClosed {
+		testkit.Contains(t, responseOf(conn), "the client closed the connection before the server accepted it")
+	}
+	if got := testkit.Value(dial(t, at).Get(boundedContext(t), "abandoned"))(t); len(got.Kvs) > 0 {
+		t.Errorf("%d abandoned puts have taken effect", got.Kvs[0].Version)
+	}
+	p.stop(t)
 }
 
 func TestMismatchedSocketsAreConfigurationError(t *testing.T) {

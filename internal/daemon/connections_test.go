@@ -22,7 +22,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-// greetHTTP2 opens an HTTP/2 connection and waits for the server's settings.
+// greetHTTP2 opens an HTTP/2 connection and acknowledges the server's settings.
 func greetHTTP2(t *testing.T, network, address string) *http2.Framer {
 	t.Helper()
 	conn := testkit.Value(net.Dial(network, address))(t)
@@ -32,6 +32,7 @@ func greetHTTP2(t *testing.T, network, address string) *http2.Framer {
 	frames := http2.NewFramer(conn, conn)
 	testkit.Must(t, frames.WriteSettings())
 	testkit.Value(frames.ReadFrame())(t)
+	testkit.Must(t, frames.WriteSettingsAck())
 	return frames
 }
 
@@ -242,6 +243,7 @@ func putAndNeverRead(t *testing.T, conn net.Conn, key string, puts uint32) {
 	testkit.Value(io.WriteString(conn, http2.ClientPreface))(t)
 	f := http2.NewFramer(conn, nil)
 	testkit.Must(t, f.WriteSettings(http2.Setting{ID: http2.SettingInitialWindowSize, Val: 1 << 30}))
+	testkit.Must(t, f.WriteSettingsAck())
 	testkit.Must(t, f.WriteWindowUpdate(0, 1<<30))
 	b := testkit.Value(proto.Marshal(&pb.PutRequest{Key: []byte(key), IgnoreValue: true, PrevKv: true}))(t)
 	for i := range puts {

@@ -20,10 +20,10 @@
 //     then on, connections wait in the kernel.
 //  2. Package bootstrap opens the data directory, or creates a new member in it.
 //  3. A member that has data compares it with that of the running members.
-//  4. The replica, the watch hub and the transport start, and the member serves peers and clients.
-//     Until it has caught up, the API's start gate holds or rejects requests, and /readyz reports why.
+//  4. The replica, the watch hub and the transport start, and the member serves its peers, the local
+//     socket and the web UI. The API's start gate holds most requests, and /readyz reports why.
 //  5. The member publishes its name and URLs through Raft. Once that entry is applied, the member
-//     logs that it is ready and notifies systemd.
+//     accepts connections on its client ports, logs that it is ready and notifies systemd.
 //
 // At shutdown, a leader first transfers its leadership. The member then stops accepting clients,
 // stops its services, closes its files, and saves the key index if it is large.

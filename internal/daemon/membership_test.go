@@ -89,7 +89,9 @@ func oneOfTwo(t *testing.T, i int, peers [2]string, more ...string) (args []stri
 func TestOnlyAMemberThatHasJoinedBeforeServesItsDataWithoutQuorum(t *testing.T) {
 	t.Parallel()
 	peers, ui := [2]string{testkit.FreeAddress(t), testkit.FreeAddress(t)}, testkit.FreeAddress(t)
-	args, address := oneOfTwo(t, 0, peers, "--listen-ui-urls=http://"+ui, "--allow-ui-edit")
+	metrics, socket := testkit.FreeAddress(t), filepath.Join(socketDir(t), "kvd.sock")
+	args, address := oneOfTwo(t, 0, peers,
+		"--listen-ui-urls=http://"+ui, "--allow-ui-edit", "--listen-metrics-urls=http://"+metrics, "--local-socket="+socket)
 	otherArgs, _ := oneOfTwo(t, 1, peers)
 	askUI := func(page string) (code int, body string) {
 		r := testkit.Value(http.NewRequestWithContext(t.Context(), http.MethodPost, "http://"+ui+"/api/"+page, strings.NewReader("{}")))(t)
@@ -99,7 +101,7 @@ func TestOnlyAMemberThatHasJoinedBeforeServesItsDataWithoutQuorum(t *testing.T) 
 	}
 	wantHTTP := func(path string, want int) {
 		t.Helper()
-		if code, _, body := httpGet(t, "http://"+address+path); code != want {
+		if code, _, body := httpGet(t, "http://"+metrics+path); code != want {
 			t.Errorf("%s: %d %s", path, code, body)
 		}
 	}
@@ -108,7 +110,7 @@ func TestOnlyAMemberThatHasJoinedBeforeServesItsDataWithoutQuorum(t *testing.T) 
 	d.log.wait(t, "now serving peer/client/metrics", 0)
 	brief, cancel := context.WithTimeout(t.Context(), time.Second)
 	defer cancel()
-	_, err := pb.NewKVClient(dialRPC(t, address)).Range(brief, &pb.RangeRequest{Key: []byte("k"), Serializable: true})
+	_, err := pb.NewKVClient(dial(t, "unix://"+socket).ActiveConnection()).Range(brief, &pb.RangeRequest{Key: []byte("k"), Serializable: true})
 	if code, _ := askUI("access"); status.Code(err) != codes.DeadlineExceeded || code != http.StatusServiceUnavailable {
 		t.Errorf("before the first join, a read returns %v, and the web UI %d", err, code)
 	}
@@ -121,9 +123,9 @@ func TestOnlyAMemberThatHasJoinedBeforeServesItsDataWithoutQuorum(t *testing.T) 
 	testkit.Must(t, d.stop(t))
 	testkit.Must(t, other.stop(t))
 
-	d = run(t, Inputs{Config: configured(t, args...)})
+	d = run(t, Inputs{Config: configured(t, args...), Version: "1.2.3"})
 	d.log.wait(t, "now serving peer/client/metrics", 0)
-	client := dialAsOperator(t, address)
+	client := dial(t, "unix://"+socket)
 	ctx, cancel := context.WithTimeout(t.Context(), testkit.Timeout)
 	defer cancel()
 	if got := testkit.Value(client.Get(ctx, "k", clientv3.WithSerializable()))(t); len(got.Kvs) != 1 {
@@ -136,44 +138,33 @@ func TestOnlyAMemberThatHasJoinedBeforeServesItsDataWithoutQuorum(t *testing.T) 
 	if code, _ := askUI("access"); code != http.StatusOK {
 		t.Errorf("after a restart, the web UI returns %d", code)
 	}
+	_, overview := askUI("cluster")
+	testkit.Contains(t, overview, "NO QUORUM", "1.2.3") // The version comes from the member's metrics.
 	for _, page := range []string{"put", "preview"} {
 		_, body := askUI(page)
 		testkit.Contains(t, body, "has not caught up")
 	}
 
 	// This is the first member that is back, and it has no leader.
-	events := make(chan clientv3.WatchResponse, 1)
-	go func() { events <- <-client.Watch(clientv3.WithRequireLeader(ctx), "k", clientv3.WithRev(1)) }()
-	_, _, metrics := httpGet(t, "http://"+address+"/metrics")
-	testkit.Contains(t, metrics, "kvd_starting 1")
+	waiting, events := dial(t, address), make(chan clientv3.WatchResponse, 1)
+	go func() { events <- <-waiting.Watch(clientv3.WithRequireLeader(ctx), "k", clientv3.WithRev(1)) }()
+	_, _, samples := httpGet(t, "http://"+metrics+"/metrics")
+	testkit.Contains(t, samples, "kvd_starting 1")
 	start(t, otherArgs...)
 	if r := <-events; r.Err() != nil || len(r.Events) != 1 {
 		t.Errorf("the watch delivers %v and %v", r.Events, r.Err())
 	}
 }
 
-// dialAsOperator returns a client that has received the status of a member in recovery mode. On a busy
-// machine, a client can be too slow for that.
-func dialAsOperator(t *testing.T, address string) (client *clientv3.Client) {
-	testkit.Eventually(t, "the member's status", func() bool {
-		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
-		defer cancel()
-		client = dial(t, address)
-		_, err := pb.NewMaintenanceClient(client.ActiveConnection()).Status(ctx, &pb.StatusRequest{})
-		return err == nil
-	})
-	return client
-}
-
 func TestARestoredMemberServesItsDataWithoutQuorum(t *testing.T) {
 	t.Parallel()
-	h, address := newThreeHosts(t), testkit.FreeAddress(t)
+	h, socket := newThreeHosts(t), filepath.Join(socketDir(t), "kvd.sock")
 	h.restore(t, foreignSnapshot(t), 0, 0)
 	for range 2 { // A restart changes nothing.
-		d := h.run(t, 0, "--listen-client-urls=http://"+address)
+		d := h.run(t, 0, "--local-socket="+socket)
 		d.log.wait(t, serving, 0)
 		r := &pb.RangeRequest{Key: []byte("restored"), Serializable: true}
-		if got := testkit.Value(pb.NewKVClient(dialAsOperator(t, address).ActiveConnection()).Range(t.Context(), r))(t); len(got.Kvs) != 1 {
+		if got := testkit.Value(pb.NewKVClient(dial(t, "unix://"+socket).ActiveConnection()).Range(t.Context(), r))(t); len(got.Kvs) != 1 {
 			t.Errorf("a serializable read returns %v", got)
 		}
 		testkit.Must(t, d.stop(t))

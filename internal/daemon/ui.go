@@ -31,8 +31,8 @@ func (m *memberRole) serveUI() {
 	webUI := ui.New(ui.Dependencies{
 		ID: m.opened.ID, Name: c.Member.Name, API: m.api, View: m.replica.View, Sample: m.sample, HasLeader: m.info.hasLeader,
 		Connected: func(id member.ID) bool { return !m.transport.ActiveSince(id).IsZero() },
-		TLS:       m.tls.clientConfig,
-		Backup:    ui.Backup{Targets: c.Backup.Targets, KeyFile: c.Backup.KeyFile, Run: m.space.runPreview},
+		TLS:       m.tls.clientConfig, Monitoring: m.web.Metrics(),
+		Backup: ui.Backup{Targets: c.Backup.Targets, KeyFile: c.Backup.KeyFile, Run: m.space.runPreview},
 		// Sign-in links are created on the local socket.
 		Identify: func(user uint32) string { return m.ports.local[0].Identify(user) },
 		Hosts:    c.HTTP.HostWhitelist, AllowEdit: c.Listen.AllowUIEdit, Logger: m.logger,

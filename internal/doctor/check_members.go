@@ -87,9 +87,6 @@ func (e *examination) checkMembers(r *report) {
 			}
 		case isBlocked:
 			r.add(Problem, m.Label()+": "+blocked.Error(), remedyForWriteBlocker(blocked.kind)).about(m)
-		case errors.Is(m.Err, errStarting):
-			r.add(Problem, m.Label()+" is starting and has not caught up, so it serves no clients",
-				"wait for it; on its host, `systemctl status kvd` shows what it is waiting for").about(m)
 		case m.obscured:
 			e.reportObscured(r, m)
 		case m.GetName() == "":
@@ -117,7 +114,7 @@ func (e *examination) reportObscured(r *report, m *Member) {
 	}
 	if !e.obscured {
 		found = fmt.Sprintf("%s is connected to the cluster, but %s cannot be queried from here: %s", m.Label(), m.Endpoint, Reason(m.Err))
-		remedy += ". On the member's host, `systemctl status kvd` shows whether it has a leader"
+		remedy += ". On the member's host, `systemctl status kvd` shows whether it is starting and has a leader"
 		if isCertificateError(m.Err) {
 			remedy = e.remedyForDown(m)
 		}
@@ -164,7 +161,8 @@ func (e *examination) remedyForDown(m *Member) string {
 				"see \"Split brain\" in docs/guides/disaster-recovery.md."
 		}
 	} else if errors.Is(m.Err, context.DeadlineExceeded) {
-		remedy += " Packet loss has the same effect, and a wrong MTU also blocks TLS handshakes (" + testMTU + ")."
+		remedy += " It may be a starting member, which is silent until it has caught up. " +
+			"Packet loss has the same effect, and a wrong MTU also blocks TLS handshakes (" + testMTU + ")."
 	}
 	switch {
 	case e.HasBuiltinCA() && e.canChange():

@@ -37,7 +37,6 @@ type metrics struct {
 	indexBytes, indexQuota float64 // both 0 for etcd; the quota is 0 if there is none
 
 	writeBlocker symptom.Kind // a symptom that blocks writes; empty if none
-	isStarting   bool         // the member has not caught up, and may respond to no gRPC client
 
 	certificateMetrics
 
@@ -113,8 +112,6 @@ func readMetrics(page io.Reader) (*metrics, error) {
 			m.settings[s.labels["name"]] = s.labels["value"]
 		case "kvd_restart_pending":
 			m.restart = rolling.Wait{Reason: rolling.Reason(s.labels["reason"]), Detail: s.labels["detail"]}
-		case "kvd_starting":
-			m.isStarting = s.value > 0
 		case "kvd_symptom":
 			if kind := symptom.Kind(s.labels["kind"]); s.value > 0 && kind.BlocksWrites() {
 				m.writeBlocker = kind

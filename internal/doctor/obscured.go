@@ -51,7 +51,7 @@ func reportedLeader(members []*Member) uint64 {
 // onlyPeersReach reports whether a member does not respond to this client, although another member is
 // connected to it.
 func (c *Cluster) onlyPeersReach(m *Member) bool {
-	isExplained := errors.As(m.Err, new(cannotWriteError)) || errors.Is(m.Err, errStarting)
+	isExplained := errors.As(m.Err, new(cannotWriteError))
 	return !m.Up() && !isExplained && slices.ContainsFunc(c.up(), func(other *Member) bool {
 		return other.metrics != nil && other.metrics.peers[m.GetID()]
 	})
@@ -122,7 +122,7 @@ func (c *Cluster) accessRemedy() string {
 			"and " + network
 	}
 	if slices.ContainsFunc(c.Members, func(m *Member) bool { return m.obscured && errors.Is(m.Err, context.DeadlineExceeded) }) {
-		return network + "; a frozen process, packet loss or a wrong MTU has the same effect"
+		return network + "; a starting member, a frozen process, packet loss or a wrong MTU has the same effect"
 	}
 	return network
 }

@@ -35,15 +35,6 @@ func (e cannotWriteError) Error() string {
 	return fmt.Sprintf("the member is running but cannot write (%s)", e.kind)
 }
 
-var errStarting = errors.New("the member is starting and has not caught up")
-
-var errNotJoined = errors.New("the member is up, but has not joined its cluster yet: it is waiting for quorum or catching up; " +
-	"on its host, check its log (journalctl -u kvd), and run \"sudo kvctl doctor\" without --endpoints, " +
-	"which uses the local socket and names the missing members")
-
-// healthTimeout limits the attempt to find out why no member list has arrived.
-const healthTimeout = 2 * time.Second
-
 // Survey fetches the member list, and then queries every member at each advertised or configured
 // endpoint. It fails only if no endpoint returns the list. If the endpoints belong to several
 // clusters, the result describes the cluster of the first endpoint that responds.
@@ -73,9 +64,6 @@ func survey(ctx context.Context, c *Client, sources []string) (*Cluster, []endpo
 	listCtx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
 	list, err := client.MemberList(listCtx, clientv3.WithSerializable()) // works without a leader
-	if errors.Is(err, context.DeadlineExceeded) && c.anyIsStarting(ctx, sources) {
-		return nil, nil, errNotJoined
-	}
 	if err != nil {
 		return nil, nil, err
 	}
@@ -108,22 +96,6 @@ func survey(ctx context.Context, c *Client, sources []string) (*Cluster, []endpo
 	cluster.markObscured()
 	cluster.At = time.Now()
 	return cluster, results, nil
-}
-
-// anyIsStarting reports whether the metrics of an endpoint say that it has not caught up.
-func (c *Client) anyIsStarting(ctx context.Context, endpoints []string) bool {
-	ctx, cancel := context.WithTimeout(ctx, min(c.Timeout, healthTimeout))
-	defer cancel()
-	starting := make([]bool, len(endpoints))
-	var queries sync.WaitGroup
-	for i, endpoint := range endpoints {
-		queries.Go(func() {
-			m, err := c.metrics(ctx, endpoint)
-			starting[i] = err == nil && m.isStarting
-		})
-	}
-	queries.Wait()
-	return slices.Contains(starting, true)
 }
 
 // probe collects what the first responses do not show: whether each member applies new log entries,
@@ -221,9 +193,6 @@ func (r *endpointResult) query(ctx context.Context, c *Client) {
 	queries.Wait()
 	if errors.Is(r.err, context.DeadlineExceeded) && isTLSAlert(metricsErr) {
 		r.err = metricsErr // gRPC hides the TLS error
-	}
-	if errors.Is(r.err, context.DeadlineExceeded) && r.metrics != nil && r.metrics.isStarting {
-		r.err = errStarting
 	}
 	// Logging in goes through the Raft log, so it fails on a member that cannot write. Report that
 	// as the cause.

@@ -172,7 +172,7 @@ func (es *endpoints) follow(ctx context.Context, e *endpoint) {
 		lost, err := e.calls.Connect(ctx)
 		switch {
 		case err == nil:
-			es.checkHealth(ctx, e, lost) // before any call, because a starting member can return old data
+			es.checkHealth(ctx, e, lost) // before any call, because a starting member on kvd 1.15.0 can return old data
 			es.recordState(e, true)
 			es.checkHealthUntil(ctx, e, lost)
 			es.recordState(e, false)

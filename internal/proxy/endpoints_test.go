@@ -418,7 +418,7 @@ func TestAMemberIsNotPreferredBeforeItsFirstHealthCheck(t *testing.T) {
 	}
 }
 
-// After a restart of all members, each one is ejected, and one may still be in recovery mode.
+// After a restart of all members, each one is ejected, and one on kvd 1.15.0 may respond before it has caught up.
 func TestAnEjectedMemberIsPreferredToAnUnhealthyOne(t *testing.T) {
 	unhealthy := &endpoint{ready: true, unhealthySince: time.Now()}
 	ejected := &endpoint{ready: true, ejectedUntil: time.Now().Add(time.Hour)}

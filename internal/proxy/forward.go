@@ -184,8 +184,8 @@ func canceledByMember(ctx context.Context, err error) error {
 	return err
 }
 
-// servesNoClients reports whether an endpoint rejected a call because it is a learner, a member that
-// has not caught up, or this proxy itself. The call was not executed, so it can be retried on any
+// servesNoClients reports whether an endpoint rejected a call because it is a learner, a member on
+// kvd 1.15.0 that has not caught up, or this proxy itself. The call was not executed, so it can be retried on any
 // member.
 func servesNoClients(err error) bool {
 	s := status.Convert(err)

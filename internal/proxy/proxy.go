@@ -155,6 +155,7 @@ func New(o Options, deps Dependencies) *Proxy {
 		Malformed:        p.reportMalformed,
 		Dismissal:        listen.Dismissal,
 		MayPing:          listen.OffersHTTP1,
+		Queued:           listen.Queued,
 	})
 	return p
 }

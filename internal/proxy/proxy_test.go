@@ -11,13 +11,14 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"golang.org/x/net/http2"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
 	"kvd/internal/testkit"
-	"kvd/internal/transport/http2"
+	"kvd/internal/transport/listen"
 	"kvd/internal/transport/rpc"
 )
 
@@ -140,24 +141,23 @@ func TestALearnerAmongTheEndpointsLeavesTheProxyHealthy(t *testing.T) {
 func TestTheProxysOwnCallGoesToAnotherMemberIfItWasNotProcessed(t *testing.T) {
 	var rejected atomic.Bool
 	var mu sync.Mutex
-	var conns []*http2.Held
-	record := func(_ context.Context, _ any, h *http2.Held) {
-		mu.Lock()
-		defer mu.Unlock()
-		conns = append(conns, h)
-	}
+	var conns []net.Conn
 	reject := func(context.Context, *rpc.Message) (*rpc.Message, error) {
 		mu.Lock()
 		defer mu.Unlock()
 		rejected.Store(true)
-		for _, h := range conns {
-			h.Reject()
+		for _, conn := range conns {
+			http2.NewFramer(conn, nil).WriteGoAway(0, http2.ErrCodeNo, nil) // No stream was processed.
 		}
 		return nil, status.Error(codes.Internal, "the GOAWAY comes first")
 	}
 	starting := rpc.NewServer(rpc.Options{
 		Handlers: rpc.Handlers{rpc.Range: {Unary: reject}},
-		Holder:   func(net.Conn) http2.Holder { return record },
+		Track: func(conn net.Conn, _ listen.Session) {
+			mu.Lock()
+			defer mu.Unlock()
+			conns = append(conns, conn)
+		},
 	})
 	behind, front := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t), testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 	ended := make(chan error, 1)

@@ -1,9 +1,11 @@
 package ui
 
 import (
+	"bytes"
 	"context"
 	"crypto/tls"
 	"errors"
+	"io"
 	"net"
 	"net/http"
 	"net/url"
@@ -112,7 +114,7 @@ func (s survey) rejectsToken(err error) bool {
 // the token identifies the user and the host's certificate authenticates the connection, as it does
 // for kvctl on this host.
 func (s *Server) doctorClient(ctx context.Context, v api.UIUser, token string) (_ *doctor.Client, done func()) {
-	r := &routes{tls: s.d.TLS, token: token, inProcess: bufconn.Listen(64 << 10)}
+	r := &routes{tls: s.d.TLS, token: token, monitoring: s.d.Monitoring, inProcess: bufconn.Listen(64 << 10)}
 	c := &doctor.Client{
 		Timeout: surveyTimeout, HasCredentials: v.Name() != "", Passive: true,
 		Anonymous: func(endpoint string) bool { return token == "" && endpoint != r.self },
@@ -142,10 +144,11 @@ func (s *Server) doctorClient(ctx context.Context, v api.UIUser, token string) (
 
 // routes connects to the members, in-process or over the network.
 type routes struct {
-	self      string // the endpoint that is served in-process
-	inProcess *bufconn.Listener
-	tls       func(peer bool) *tls.Config
-	token     string
+	self       string // the endpoint that is served in-process
+	inProcess  *bufconn.Listener
+	monitoring http.Handler
+	tls        func(peer bool) *tls.Config
+	token      string
 }
 
 func (r *routes) dial(endpoints ...string) (*clientv3.Client, error) {
@@ -194,8 +197,24 @@ func (r *routes) get(ctx context.Context, endpoint, path string) (*http.Response
 	if err != nil {
 		return nil, err
 	}
+	if endpoint == r.self {
+		w := &recorder{header: http.Header{}, status: http.StatusOK}
+		r.monitoring.ServeHTTP(w, request)
+		return &http.Response{StatusCode: w.status, Status: http.StatusText(w.status), Header: w.header, Body: io.NopCloser(w)}, nil
+	}
 	return r.send(request, false)
 }
+
+// recorder is an http.ResponseWriter that keeps the response in memory.
+type recorder struct {
+	bytes.Buffer
+	header http.Header
+	status int
+}
+
+func (r *recorder) Header() http.Header { return r.header }
+
+func (r *recorder) WriteHeader(status int) { r.status = status }
 
 // send sends an HTTP request. It does not follow redirects, so that the member's certificate is
 // presented only to members.

@@ -37,19 +37,20 @@ const (
 
 // Dependencies are the web UI's data sources. The functions may be called from any goroutine.
 type Dependencies struct {
-	ID        member.ID
-	Name      string
-	API       *api.Server
-	View      func() *state.View // for members, users and leases; keys are read through api.UIUser
-	Sample    func() Sample
-	HasLeader func() bool
-	Connected func(member.ID) bool        // reports whether a peer is connected
-	TLS       func(peer bool) *tls.Config // for connections to other members' client or peer ports
-	Identify  func(user uint32) string    // maps a Unix user to a cluster user, as the local socket does
-	Backup    Backup
-	Hosts     []string // host names accepted without TLS, besides localhost and IP addresses
-	AllowEdit bool     // users may change keys
-	Logger    *slog.Logger
+	ID         member.ID
+	Name       string
+	API        *api.Server
+	View       func() *state.View // for members, users and leases; keys are read through api.UIUser
+	Sample     func() Sample
+	HasLeader  func() bool
+	Connected  func(member.ID) bool        // reports whether a peer is connected
+	TLS        func(peer bool) *tls.Config // for connections to other members' client or peer ports
+	Identify   func(user uint32) string    // maps a Unix user to a cluster user, as the local socket does
+	Monitoring http.Handler                // serves this member's /metrics, which its client port does only once it has caught up
+	Backup     Backup
+	Hosts      []string // host names accepted without TLS, besides localhost and IP addresses
+	AllowEdit  bool     // users may change keys
+	Logger     *slog.Logger
 }
 
 // Server is the web UI of one member. Create it with New, and call Run to maintain its charts and

@@ -12,7 +12,7 @@ groups:
           severity: critical
         annotations:
           summary: '{{ $value }} members of {{ $labels.job }} are down or cannot be scraped.'
-          description: 'Check the hosts and `journalctl -u kvd`. The cluster stays available as long as it has quorum.'
+          description: 'Check the hosts and `journalctl -u kvd`. A starting member can be scraped only at listen-metrics-urls. The cluster stays available as long as it has quorum.'
       # The second half applies if no member reports the number of voters, because all are down or run etcd.
       # A member that is down then counts as a voter, unless it was a learner at each scrape of the last day.
       - alert: KvdQuorumAtRisk

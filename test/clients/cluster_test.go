@@ -150,7 +150,7 @@ func (c *cluster) connections() (counts []int) {
 }
 
 // relaunch starts members again, and waits until they have loaded their data. It asks the metrics
-// port, because etcd does not respond on its client port before it has caught up.
+// port, because a member does not respond on its client port before it has caught up.
 func (c *cluster) relaunch(which ...int) {
 	for _, i := range which {
 		c.Members[i].Relaunch()

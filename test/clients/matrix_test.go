@@ -1,11 +1,9 @@
 package clients
 
 import (
-	"bufio"
 	"cmp"
 	"context"
 	"fmt"
-	"math"
 	"net/http"
 	"os"
 	"regexp"
@@ -27,18 +25,12 @@ const (
 	requestTimeout = 5 * time.Second
 	sessionTTL     = 10 * time.Second
 
-	// sessionPutInterval is so short that a put reaches a member that accepts requests for only 200 ms.
+	// sessionPutInterval is so short that a put reaches a member that accepts requests only briefly.
 	sessionPutInterval = 50 * time.Millisecond
 	// A request is slower than with a control if it takes twice as long plus delayTolerance, or maxExtraDelay
 	// longer. The latter allows for gRPC's backoff after faultDuration.
 	delayTolerance = 2 * time.Second
 	maxExtraDelay  = 30 * time.Second
-
-	// A member in recovery mode gets one connection for a Go client's visit, one that replaces it, and then one per
-	// reconnectInterval. With pick_first, a waiting write reconnects after each writeHold. See internal/api/DESIGN.md.
-	visitConnections  = 2
-	reconnectInterval = 18 * time.Second
-	writeHold         = time.Second
 
 	// idleTime exceeds the 5 s within which an idle Python client notices a closed connection.
 	// A request before that may fail with either server.
@@ -63,12 +55,11 @@ var (
 )
 
 type scenario struct {
-	name         string
-	inject       func(*cluster)
-	restarted    int // the number of members
-	roles        []role
-	args         []string
-	isLeaderless bool // the restarted members find no leader, so kvd enters recovery mode
+	name      string
+	inject    func(*cluster)
+	restarted int // the number of members
+	roles     []role
+	args      []string
 }
 
 // needMatrix skips a test outside "make client-matrix", and returns the Python that has the current grpcio.
@@ -100,9 +91,9 @@ func TestNoClientDoesWorseThanAgainstTheControls(t *testing.T) {
 	libraries := matrixLibraries(t)
 	servers := []oracle.Binary{oracle.UnderTest(t), oracle.Etcd(t), oracle.Previous(t)}
 	for _, s := range []scenario{
-		{"isolated", (*cluster).restartIsolated, 1, activeRoles, nil, true},
-		{"behind", (*cluster).restartBehind, 1, activeRoles, shortLog, false},
-		{"all", (*cluster).restartAll, members, waitingRoles, nil, true},
+		{"isolated", (*cluster).restartIsolated, 1, activeRoles, nil},
+		{"behind", (*cluster).restartBehind, 1, activeRoles, shortLog},
+		{"all", (*cluster).restartAll, members, waitingRoles, nil},
 	} {
 		t.Run(s.name, func(t *testing.T) {
 			results := make([][]result, len(servers))
@@ -127,7 +118,6 @@ type result struct {
 	firstError                error
 	slowest                   time.Duration // of all requests, however they ended
 	lostSessions              int
-	maxConnections            int // the documented limit, which replaces the comparison with the controls; 0 if there is none
 }
 
 // schedule returns how many requests a client sends, at what interval, and with what timeout.
@@ -141,21 +131,6 @@ func (r role) schedule() (requests int, interval, timeout time.Duration) {
 	return int((faultDuration - r.delay).Seconds()), time.Second, requestTimeout
 }
 
-// maxConnections returns how many connections a Go client may open beside members in recovery mode, or 0 for other cases.
-func (s scenario) maxConnections(c *client) int {
-	period := faultDuration
-	if !c.connected {
-		period -= c.delay
-	}
-	switch _, isGo := c.driver.(*goDriver); {
-	case !isGo || !s.isLeaderless:
-		return 0
-	case c.waits && c.policy == "pick_first":
-		return s.restarted * (visitConnections + int(period/writeHold))
-	}
-	return members - s.restarted + s.restarted*(visitConnections+int(math.Ceil(period.Seconds()/reconnectInterval.Seconds())))
-}
-
 // measure has each client send its requests on schedule, whether or not its earlier ones have ended.
 // That way, a client sends as many to each server.
 func (s scenario) measure(c *cluster) []result {
@@ -167,7 +142,7 @@ func (s scenario) measure(c *cluster) []result {
 	for i, client := range c.clients {
 		r := &results[i]
 		sent, interval, timeout := client.schedule()
-		*r = result{label: client.label, sent: sent, maxConnections: s.maxConnections(client)}
+		*r = result{label: client.label, sent: sent}
 		first := client.delay + time.Duration(i)*time.Second/time.Duration(len(c.clients)) // This avoids bursts.
 		for n := range r.sent {
 			requests.Go(func() {
@@ -238,7 +213,7 @@ func (s scenario) worse(got, control result) (in []string) {
 	if got.failed > control.failed+min(control.failed, 1) {
 		in = append(in, fmt.Sprintf("%d failed requests instead of %d; the first: %v", got.failed, control.failed, got.firstError))
 	}
-	if limit := cmp.Or(got.maxConnections, control.connections+s.restarted); got.connections > limit {
+	if limit := control.connections + s.restarted; got.connections > limit {
 		in = append(in, fmt.Sprintf("%d connections instead of at most %d", got.connections, limit))
 	}
 	if got.slowest-control.slowest > min(control.slowest+delayTolerance, maxExtraDelay) {
@@ -307,35 +282,4 @@ func (c *cluster) requireService(meanwhile func()) {
 		})
 	}
 	meanwhile()
-}
-
-// Patroni can cancel a watch only after a response header that keeps the connection open.
-func TestJSONWatchGetsItsHeaderInRecoveryModeAndItsEventsLater(t *testing.T) {
-	t.Parallel()
-	c := oracle.StartCluster(t, []oracle.Binary{oracle.UnderTest(t)}, oracle.ClusterOptions{Size: 2})
-	testkit.Value(c.Client(t, 0).Put(t.Context(), key, "v"))(t)
-	c.Members[0].Stop()
-	c.Kill(1)
-	c.Members[0].Relaunch()
-	client := &http.Client{Timeout: testkit.Timeout}
-	post := func(path, body string) (*http.Response, error) {
-		return client.Post(c.Members[0].ClientURL+"/v3/"+path, "application/json", strings.NewReader(body))
-	}
-	testkit.Retry(t, "a read in recovery mode", func(context.Context) error {
-		response, err := post("kv/range", `{"key":"a2V5","serializable":true}`)
-		if err != nil {
-			return err
-		}
-		return response.Body.Close()
-	})
-	watch := testkit.Value(post("watch", `{"create_request":{"key":"a2V5","start_revision":1}}`))(t)
-	defer watch.Body.Close()
-	if watch.StatusCode != http.StatusOK || watch.Close {
-		t.Errorf("the status is %s, and the connection will be closed: %t", watch.Status, watch.Close)
-	}
-	c.Members[1].Relaunch()
-	lines := bufio.NewReader(watch.Body)
-	for _, want := range []string{`"created":true`, `"events"`} {
-		testkit.Contains(t, testkit.Value(lines.ReadString('\n'))(t), want)
-	}
 }

@@ -194,14 +194,16 @@ func TestOrderingClientDetectsAStaleResponse(t *testing.T) {
 	testkit.Value(kv.Get(ctx, "foo"))(t)
 	testkit.Value(kv.Txn(ctx).If(clientv3.Compare(clientv3.Value("foo"), ">", "b")).Then(clientv3.OpGet("foo")).Commit())(t)
 	// The others are gone when the one that is behind comes back, so it stays
-	// behind.
+	// behind. It then responds only on its local socket.
 	for _, m := range shared.Members {
 		if m != behind {
 			m.Kill()
 		}
 	}
+	socket := oracle.NewHost(t, "behind").Socket()
+	behind.Args = append(behind.Args, "--local-socket="+socket)
 	behind.Relaunch()
-	c.SetEndpoints(behind.ClientURL)
+	c.SetEndpoints("unix://" + socket)
 	testkit.Eventually(t, "an answer of the member that is behind", func() bool {
 		_, err := kv.Get(ctx, "foo", clientv3.WithSerializable())
 		if err == nil {

@@ -3,6 +3,7 @@ package compat
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"strings"
@@ -167,7 +168,8 @@ func http2Conn(t *testing.T, address string) *http2.Framer {
 	testkit.Must(t, conn.SetDeadline(time.Now().Add(testkit.Timeout)))
 	var preface bytes.Buffer
 	preface.WriteString(http2.ClientPreface)
-	testkit.Must(t, http2.NewFramer(&preface, nil).WriteSettings())
+	frames := http2.NewFramer(&preface, nil)
+	testkit.Must(t, errors.Join(frames.WriteSettings(), frames.WriteSettingsAck()))
 	testkit.Value(preface.WriteTo(conn))(t)
 	return http2.NewFramer(conn, conn)
 }

@@ -17,7 +17,7 @@ func TestIgnoredForceNewClusterSaysHowToApplyItAgain(t *testing.T) {
 	for remedy, follow := range map[string]func(*testing.T, pod){
 		"start the member once without it": func(t *testing.T, p pod) {
 			c := p.start(t)
-			c.probe("http://127.0.0.1:2379/livez")
+			c.awaitStart()
 			testkit.Must(t, c.stop())
 		},
 		"delete the file": func(t *testing.T, p pod) { testkit.Must(t, os.Remove(filepath.Join(p.mounts[0].Source, marker))) },
@@ -39,7 +39,7 @@ func TestIgnoredForceNewClusterSaysHowToApplyItAgain(t *testing.T) {
 
 			survivor = forced.start(t)
 			testkit.Eventually(t, "the option is ignored", func() bool { return strings.Contains(survivor.log.String(), "already applied") })
-			survivor.probe("http://127.0.0.1:2379/livez")
+			survivor.awaitStart()
 			testkit.Must(t, survivor.stop())
 			testkit.Contains(t, survivor.log.String(), remedy, dataDir+marker)
 
@@ -47,4 +47,10 @@ func TestIgnoredForceNewClusterSaysHowToApplyItAgain(t *testing.T) {
 			testkit.Contains(t, forced.start(t).retry("etcdctl", "get", "greeting"), "hello") // This needs a quorum.
 		})
 	}
+}
+
+// awaitStart waits until a member has opened its data. Without quorum, its client port stays silent.
+func (c *container) awaitStart() {
+	c.t.Helper()
+	testkit.Eventually(c.t, "the member starts", func() bool { return strings.Contains(c.log.String(), "now serving peer/client/metrics") })
 }

@@ -1,6 +1,7 @@
 package oracle
 
 import (
+	"cmp"
 	"context"
 	"io"
 	"net/http"
@@ -32,6 +33,11 @@ func (m *Member) Address() string {
 // Get sends an HTTP GET request to the client port.
 func (m *Member) Get(ctx context.Context, path string) (status int, body string, err error) {
 	return m.get(ctx, m.ClientURL+path)
+}
+
+// Probe is like Get, but uses the metrics port if the member has one.
+func (m *Member) Probe(ctx context.Context, path string) (status int, body string, err error) {
+	return m.get(ctx, cmp.Or(m.MetricsURL, m.ClientURL)+path)
 }
 
 func (m *Member) get(ctx context.Context, url string) (status int, body string, err error) {
@@ -117,7 +123,7 @@ func HoldSession(t testing.TB, client *clientv3.Client, ttl time.Duration) (isLo
 // Metric returns the value of a series in /metrics, which must exist.
 func (m *Member) Metric(t testing.TB, series string) float64 {
 	t.Helper()
-	_, text, err := m.Get(context.Background(), "/metrics")
+	_, text, err := m.Probe(context.Background(), "/metrics")
 	testkit.Must(t, err)
 	for line := range strings.Lines(text) {
 		if value, ok := strings.CutPrefix(line, series+" "); ok {

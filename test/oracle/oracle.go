@@ -40,6 +40,9 @@ type Options struct {
 	// SecondClientURL is another URL at which the server listens for clients. It is not advertised.
 	SecondClientURL string
 
+	// MetricsURL, if set, is a port for Probe and Metric, which responds also while the server has not caught up.
+	MetricsURL string
+
 	// Wrapper is an optional command that runs the server, for example in another network namespace. It gets the
 	// server's command line as arguments, and must exec it.
 	Wrapper []string
@@ -123,6 +126,9 @@ func (o *Options) Flags() []string {
 		"--initial-advertise-peer-urls", o.PeerURL,
 		"--initial-cluster", o.Cluster,
 		"--initial-cluster-state", state,
+	}
+	if o.MetricsURL != "" {
+		flags = append(flags, "--listen-metrics-urls", o.MetricsURL)
 	}
 	if o.Token != "" {
 		flags = append(flags, "--initial-cluster-token", o.Token)

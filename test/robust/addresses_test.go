@@ -181,6 +181,7 @@ func TestACloneIsRejectedAndReported(t *testing.T) {
 			original := c.Members[1]
 			o := original.Options
 			o.DataDir, o.ClientURL, o.PeerURL = filepath.Join(t.TempDir(), "data"), freeURL(t), freeURL(t)
+			o.MetricsURL = freeURL(t)
 			if !advertises {
 				o.Args = append(slices.Clone(o.Args), "--initial-advertise-peer-urls="+original.PeerURL)
 			}

@@ -108,7 +108,8 @@ func (l *load) swap(host int, e swap) (own string, got outcome) {
 	own = filepath.Join(l.t.TempDir(), "own")
 	replaceTree(l.t, own, s.DataDir)
 	replaceTree(l.t, filepath.Join(s.DataDir, e.part), filepath.Join(e.from, e.part))
-	m := l.launchFor(host, e)
+	l.Launch(host)
+	m := l.Members[host]
 	keys := pb.NewKVClient(m.Dial(oracle.FastReconnect()))
 	testkit.Retry(l.t, e.name+" is refused, kept out or brought up to date", func(ctx context.Context) (err error) {
 		select {
@@ -135,22 +136,9 @@ func (l *load) swap(host int, e swap) (own string, got outcome) {
 		l.Kill(host)
 	case keptOut:
 		l.waitWrites(l.Others(host)...)
-		m.Kill()
+		l.Kill(host)
 	}
 	return own, got
-}
-
-// launchFor starts a member where the clients find it, if it is of their history. Any other gets an address
-// of its own: until it hears from the others, it answers serializable reads from its own history.
-func (l *load) launchFor(host int, e swap) *oracle.Member {
-	l.t.Helper()
-	if e.want != keptOut && e.want != refused {
-		l.Launch(host)
-		return l.Members[host]
-	}
-	o := l.Members[host].Options
-	o.ClientURL = "http://" + testkit.FreeAddress(l.t)
-	return oracle.Launch(l.t, l.bin, o)
 }
 
 // snapshot saves a member's snapshot, and returns the file.

@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -141,11 +142,8 @@ func (c *cluster) launchAsFollower(which ...int) {
 		c.Launch(i)
 	}
 	for _, i := range which {
-		testkit.Retry(c.t, "the member is live", func(ctx context.Context) error {
-			if _, _, err := c.Members[i].Get(ctx, "/livez"); err != nil && c.Members[i].Running() {
-				return err
-			}
-			return nil
+		testkit.Eventually(c.t, "the member is live", func() bool {
+			return strings.Contains(c.Members[i].Log(), "now serving peer/client/metrics") || !c.Members[i].Running()
 		})
 	}
 }

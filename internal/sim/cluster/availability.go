@@ -184,8 +184,6 @@ func (m *meter) loseStaleRead(by member.ID) {
 	leader := m.history.leader()
 	onlyReceives := leader != nil && m.link(leader, h).IsOpenFrom(leader.Host) && !m.link(leader, h).IsOpenFrom(h.Host)
 	switch {
-	case !h.isServing() && leader == nil:
-		m.lose(plan.StaleNoLeader, h, nil)
 	case !h.isServing():
 		m.lose(plan.StaleAtStart, h, nil)
 	case h.walDisk().Hung > 0 || onlyReceives:

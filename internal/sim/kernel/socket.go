@@ -247,6 +247,19 @@ func (c socketCall) getOption() (int, unix.Errno) {
 	return 0, 0
 }
 
+// pollSocket executes a ppoll that does not wait, for POLLIN or POLLRDHUP on one socket.
+func (c call) pollSocket() (ready int) {
+	polled := pointer[unix.PollFd](c, 0)
+	s := c.description(int(polled.Fd)).file.(*socket)
+	hasEnded := s.receivedEOF || s.failure != 0
+	hasInput := len(s.backlog) > 0 || len(s.received) > 0
+	if hasEnded || hasInput && polled.Events == unix.POLLIN {
+		polled.Revents = polled.Events
+		return 1
+	}
+	return 0
+}
+
 func (s *socket) stopListening() {
 	s.listening = false
 	s.owner.boot.tcp = slices.DeleteFunc(s.owner.boot.tcp, func(other *socket) bool { return other == s })

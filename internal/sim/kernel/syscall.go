@@ -67,6 +67,8 @@ func (c call) dispatchDescriptor(trap uintptr) (int, unix.Errno) {
 	switch trap {
 	case unix.SYS_CLOSE:
 		return 0, c.close(c.int(0))
+	case unix.SYS_PPOLL:
+		return c.pollSocket(), 0
 	case unix.SYS_READ:
 		execute = call.read
 	case unix.SYS_WRITE:

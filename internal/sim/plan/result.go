@@ -117,7 +117,6 @@ const (
 	ForwardedEarly Loss = "timeouts of writes that were forwarded during a reconnection"
 	StaleReads     Loss = "stale reads at running members"
 	StaleAtStart   Loss = "stale reads at starting members"
-	StaleNoLeader  Loss = "stale reads before there is a leader"
 	StaleImpaired  Loss = "stale reads behind a hung WAL or a one-way link"
 	LostLeases     Loss = "lost leases"
 	LostWatches    Loss = "lost watches"
@@ -127,7 +126,7 @@ const (
 func Losses() []Loss {
 	return []Loss{
 		Outage, Leaderless, ExtraSnapshots, Lagging, FailedWrites, FailedReads, FailedBalanced, FailedPatient, ForwardedEarly,
-		StaleReads, StaleAtStart, StaleNoLeader, StaleImpaired, LostLeases, LostWatches,
+		StaleReads, StaleAtStart, StaleImpaired, LostLeases, LostWatches,
 	}
 }
 

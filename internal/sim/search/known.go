@@ -29,7 +29,6 @@ func knownFaults() []knownFault {
 		{"Old members after an address change", "^" + string(plan.SecondCluster) + ": .*" + plan.SurvivorHasMoved, nil},
 		{"Idle spare", "^mechanism did harm: a spare stayed idle .* without auto-rejoin", []string{plan.LearnersAreAmbiguous}},
 		{"Last voter stranded", "^no leader elected: the last voter needs the vote of a removed member", nil},
-		{"Stale reads without quorum", worse + string(plan.StaleNoLeader), nil},
 		{"Stale reads at an impaired member", worse + string(plan.StaleImpaired), nil},
 		{"Waiting writes after a partition", worse + string(plan.ForwardedEarly), nil},
 	}

@@ -3,6 +3,7 @@ package http2
 import (
 	"encoding/binary"
 	"net"
+	"slices"
 	"time"
 
 	"golang.org/x/net/http2"
@@ -67,6 +68,13 @@ func (r *frameReader) peek() (kind http2.FrameType, complete bool) {
 	f, complete, _ := r.next() // the next call returns the same error
 	r.start = start
 	return f.kind, complete
+}
+
+// unread puts frames back in front of the unread input. The next fill shrinks the buffer again.
+func (r *frameReader) unread(frames []byte) {
+	r.buf = slices.Concat(frames, r.buf[r.start:r.end])
+	r.start = 0
+	r.end = len(r.buf)
 }
 
 // fill blocks until more input has been read into the buffer.

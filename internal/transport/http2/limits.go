@@ -25,6 +25,9 @@ const (
 	// resetsBurst and resetsPerSecond limit the requests that are reset before their response.
 	resetsBurst     = 10_000
 	resetsPerSecond = 1000
+	// maxEarlyBytes limits what a queued connection may send before it acknowledges the server's
+	// settings. Flow control allows only 64 KiB of it to be data.
+	maxEarlyBytes = 1 << 20
 )
 
 // tokenBucket is a rate limiter that allows bursts.

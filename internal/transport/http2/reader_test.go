@@ -2,8 +2,14 @@ package http2
 
 import (
 	"bytes"
+	"io"
+	"net"
 	"slices"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
+
+	"kvd/internal/testkit"
 
 	"golang.org/x/net/http2"
 	"golang.org/x/net/http2/hpack"
@@ -109,6 +115,63 @@ func TestCompleteRequestGetsItsResponseDespiteALaterError(t *testing.T) {
 			})
 			if got := c.endedStreams(2); !slices.Equal(got, []uint32{1, 3}) {
 				t.Errorf("the streams with a response are %v", got)
+			}
+		})
+	}
+}
+
+// serveQueued serves connections as if they had waited in the kernel, and counts the requests that begin.
+func serveQueued(t *testing.T) (c *client, begun *atomic.Int32) {
+	o, begun := echoOptions(), new(atomic.Int32)
+	o.Queued = func(net.Conn) bool { return true }
+	o.New = func(any) Exchange {
+		begun.Add(1)
+		return &echoExchange{}
+	}
+	_, l, stop := inMemory(t, o)
+	t.Cleanup(stop)
+	return greet(t, dialInMemory(t, l)), begun
+}
+
+func TestAQueuedConnectionServesOnlyTheRequestsThatWereNotReset(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, begun := serveQueued(t)
+		const last = 2*2*emptyFramesBurst + 1
+		for stream := uint32(1); stream <= last; stream += 2 {
+			c.request(stream, "/now", false, "shared", "through the HPACK table")
+			c.ok(c.WriteData(stream, true, []byte("x")))
+		}
+		for stream := uint32(1); stream < last; stream += 2 {
+			c.ok(c.WriteRSTStream(stream, http2.ErrCodeCancel))
+		}
+		c.ok(c.WriteSettingsAck())
+		if got := c.response(last); got != "x" || begun.Load() != 1 {
+			t.Errorf("got %q after %d requests", got, begun.Load())
+		}
+		c.request(last+2, "/now", true)
+		c.response(last + 2)
+	})
+}
+
+func TestAQueuedConnectionServesNothingWithoutAnAcknowledgment(t *testing.T) {
+	for what, proceed := range map[string]func(*client){
+		"the client leaves": func(c *client) { c.conn.Close() },
+		"it is silent":      func(c *client) { testkit.Value(io.ReadAll(c.conn))(c.TB) },
+		"it sends too much": func(c *client) {
+			for range maxEarlyBytes / maxFrame {
+				c.ok(c.WriteData(1, false, make([]byte, maxFrame)))
+			}
+			if code, _ := c.goAway(); code != http2.ErrCodeEnhanceYourCalm {
+				c.Errorf("got %v", code)
+			}
+		},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			c, begun := serveQueued(t)
+			c.request(1, "/now", true)
+			proceed(c)
+			if synctest.Wait(); begun.Load() > 0 {
+				t.Errorf("%s: the request was handled", what)
 			}
 		})
 	}

@@ -19,7 +19,7 @@ import (
 // A connection passes through these stages. Each stage owns it until the next one takes over:
 //
 //	kernel
-//	  │ accept                   limitListener.Accept creates the conn
+//	  │ accept                   limitListener.Accept waits for Options.Start, and creates the conn
 //	  ▼
 //	waits for a slot ─────────── rejected: the client has its fair share, or reconnects too fast (pool.admit)
 //	  ▼

@@ -17,6 +17,8 @@ import (
 	"syscall"
 	"time"
 
+	"golang.org/x/sys/unix"
+
 	"kvd/internal/transport/localhost"
 )
 
@@ -183,6 +185,9 @@ func (l *tlsListener) secure(c *conn) (net.Conn, error) {
 		if plain, err := c.peekPlain(ctx); err != nil || plain {
 			return c, err
 		}
+	}
+	if c.isQueued() && hasEvent(c.Conn, unix.POLLRDHUP) { // The handshake would fail, and count as a rejected client.
+		return nil, errAbandoned
 	}
 	credentials := l.o.Credentials.current.Load()
 	c.secured = tls.Server(c, credentials.server[l.o.Protocol])

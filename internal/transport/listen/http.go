@@ -53,6 +53,7 @@ func ServeHTTP(ctx context.Context, server *http.Server, listeners ...net.Listen
 //   - A connection counts as idle except while it has a request whose header is complete.
 //   - A dismissed connection is closed after its next response.
 //   - Options.MovedPath is enforced.
+//   - The body of a request that was abandoned in the kernel cannot be read (see queuedBody).
 //
 // Once a server has begun to shut down, it does not respond to any further request that it reads.
 // The returned function therefore waits, up to a time limit, until the first request of every
@@ -84,6 +85,10 @@ func PrepareHTTP(server *http.Server) (awaitRequests func(limit time.Duration)) 
 			// A member would take status 403 for its removal.
 			http.Error(w, "the client certificate does not name the client's address", http.StatusMisdirectedRequest)
 			return
+		}
+		if Queued(accepted) {
+			r = r.Clone(r.Context()) // The server examines the original's body.
+			r.Body = queuedBody{r.Body, connOf(accepted).Conn}
 		}
 		handler.ServeHTTP(w, r)
 	})
