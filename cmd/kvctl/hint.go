@@ -18,10 +18,10 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"kvd/internal/api/apierror"
 	"kvd/internal/base/prose"
 	"kvd/internal/base/shell"
 	"kvd/internal/client/apiclient"
-	"kvd/internal/transport/rpc"
 )
 
 // errorHints maps errors returned by the cluster to the hints that kvctl prints for them.
@@ -35,7 +35,7 @@ var errorHints = []struct {
 		"the members' data is inconsistent; before changing anything, " +
 			"run \"kvctl doctor\" for the steps that find the incorrect member",
 	},
-	{rpc.ErrCorruptMember, "use another member in --endpoints; \"kvctl doctor\" shows how to repair this one"},
+	{apierror.ErrCorruptMember, "use another member in --endpoints; \"kvctl doctor\" shows how to repair this one"},
 	{rpctypes.ErrCompacted, "that revision has been compacted; use a newer one (\"kvctl get <key> -w fields\" shows the current revision)"},
 	{rpctypes.ErrFutureRev, "that revision does not exist yet; \"kvctl get <key> -w fields\" shows the current revision"},
 	{

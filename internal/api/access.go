@@ -9,6 +9,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"kvd/internal/api/admission"
+	"kvd/internal/api/apierror"
 	"kvd/internal/replica"
 	"kvd/internal/state"
 	"kvd/internal/state/auth"
@@ -88,7 +89,7 @@ func (r rule) checkServed(c *core, request any) error {
 		if r.writes(request) { // No other member would accept it either.
 			return errCorruptCluster
 		}
-		return errCorrupt
+		return apierror.ErrCorruptMember
 	}
 	return nil
 }

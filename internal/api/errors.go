@@ -16,7 +16,6 @@ import (
 	"kvd/internal/state/lease"
 	"kvd/internal/state/member"
 	"kvd/internal/state/mvcc"
-	"kvd/internal/transport/rpc"
 )
 
 // Errors for requests that are rejected before they reach the replica. The codes and texts are
@@ -50,9 +49,6 @@ var (
 	errStreamSort       = status.Error(codes.Unimplemented, "RangeStream does not support custom sort orders")
 	errStreamFilter     = status.Error(codes.Unimplemented, "RangeStream does not support revision filters")
 )
-
-// errCorrupt rejects a read, which etcd would serve.
-var errCorrupt = rpc.ErrCorruptMember
 
 var errNoToken = errors.New("cannot forward the request to the leader: the client sent no token, " +
 	"and this member cannot issue one for the root user; send the request to the leader, " +

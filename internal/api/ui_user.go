@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/peer"
 
+	"kvd/internal/api/apierror"
 	"kvd/internal/api/credential"
 	"kvd/internal/api/usage"
 	"kvd/internal/state"
@@ -139,7 +140,7 @@ func (u UIUser) Leases(ctx context.Context) (*state.View, iter.Seq[lease.Lease],
 	view := u.s.member.View()
 	u.audit(ctx, rpc.LeaseLeases, nil, nil)
 	if u.s.corrupt(view) {
-		return nil, nil, errCorrupt
+		return nil, nil, apierror.ErrCorruptMember
 	}
 	who := callerOf(ctx).asOf(view.Users)
 	admin := view.Users.Admin(who) == nil

@@ -136,6 +136,7 @@ func TestEveryEtcdOptionHasEtcdDefault(t *testing.T) {
 		"downgrade-check-time": "5s", "snapshot-catchup-entries": "5000",
 		"quota-backend-bytes": "2147483648", "backend-batch-limit": "10000", // the effective values of 0
 		"corrupt-check-time": "10m",   // enabled in kvd
+		"cors":               "",      // no web page may use a member
 		"discovery-fallback": "proxy", // kvd has a proxy mode again.
 	}
 	gone := []string{"discovery", "discovery-proxy"} // listed in the help, but rejected by etcd

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"kvd/internal/api/apierror"
 	"kvd/internal/transport/rpc"
 )
 
@@ -160,7 +161,7 @@ func (f *forwarder) prepare(c *call, request *frame) error {
 // retry reports whether the call may be retried on another member after err. It ejects a member
 // that failed to respond. An error with the prefix "etcdserver: " counts as a response.
 func (f *forwarder) retry(c *call, e *endpoint, err error) bool {
-	if (servesNoClients(err) || rpc.Unprocessed(err) || errors.Is(err, rpc.ErrCorruptMember)) && c.ctx.Err() == nil {
+	if (servesNoClients(err) || rpc.Unprocessed(err) || errors.Is(err, apierror.ErrCorruptMember)) && c.ctx.Err() == nil {
 		f.endpoints.eject(e, err)
 		return true // the member did not process the call
 	}

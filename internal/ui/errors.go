@@ -9,10 +9,10 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/api/apierror"
 	"kvd/internal/base/shell"
 	"kvd/internal/client/browse"
 	"kvd/internal/state/mvcc"
-	"kvd/internal/transport/rpc"
 )
 
 // userError is an error response for the UI user: a description of the problem, and a command that
@@ -118,7 +118,7 @@ func toUserError(err error) *userError {
 		return errDenied
 	case errors.Is(err, browse.ErrNoKey):
 		return errNoKey
-	case errors.Is(err, rpc.ErrCorruptMember):
+	case errors.Is(err, apierror.ErrCorruptMember):
 		return errCorrupt
 	case errors.Is(err, mvcc.ErrCompacted):
 		return errCompacted

@@ -22,9 +22,9 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/api/apierror"
 	"kvd/internal/base/clock"
 	"kvd/internal/client/browse"
-	"kvd/internal/transport/rpc"
 )
 
 // A request that fails for a transient reason is repeated after a delay, which doubles from
@@ -75,7 +75,7 @@ func isTransient(err error) bool {
 		return known.Code() == codes.Unavailable || errors.Is(err, rpctypes.ErrTooManyRequests)
 	}
 	overloaded := err != nil && strings.HasSuffix(err.Error(), rpctypes.ErrTooManyRequests.Error())
-	unavailable := status.Code(err) == codes.Unavailable && !errors.Is(err, rpc.ErrCorruptMember) // The client has tried all endpoints.
+	unavailable := status.Code(err) == codes.Unavailable && !errors.Is(err, apierror.ErrCorruptMember) // The client has tried all endpoints.
 	return overloaded || unavailable || isRateLimit(err)
 }
 

@@ -18,7 +18,7 @@ type layer struct {
 
 // layers lists the lowest layer first. Directories group packages by subject, so one directory can span several layers.
 var layers = []layer{
-	{"utilities", `api/admission api/usage base/atomicfile base/clock < systemd base/etcdversion base/invariant base/metric base/prefetch
+	{"utilities", `api/admission api/apierror api/usage base/atomicfile base/clock < systemd base/etcdversion base/invariant base/metric base/prefetch
 		base/prose base/roff base/table base/bounded < base/textfile < base/pemfile < base/terminal < base/shell < base/terminal/progress
 		base/bytesize base/threshold base/userpath base/wire
 		cluster/kvhash cluster/procedure cluster/quorum doctor/notice doctor/symptom storage/entries storage/vfs
@@ -149,8 +149,8 @@ func checkImport(t *testing.T, name, path string, positions map[string]position)
 		t.Errorf("%s imports %s; pass the value in", name, path)
 	}
 	for prefix, lowest := range lowestImporter {
-		if (name == "transport/rpc" || name == "transport/http2") && prefix == "google.golang.org/grpc" {
-			continue // They implement the gRPC server.
+		if (name == "api/apierror" || name == "transport/rpc" || name == "transport/http2") && prefix == "google.golang.org/grpc" {
+			continue // They implement the gRPC server, or define its statuses.
 		}
 		if (path == prefix || strings.HasPrefix(path, prefix+"/")) && at < layerIndex(lowest) {
 			t.Errorf("%s imports %s, which no layer below %q may import", name, path, lowest)

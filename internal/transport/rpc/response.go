@@ -86,11 +86,6 @@ func (r *response) sendWhole(resp *http2.Response) error {
 // client and kvd's proxy retry even a write after it.
 const NoConnection = "there is no connection available"
 
-// ErrCorruptMember is the status of a read at a member that a CORRUPT alarm names. Clients try
-// another member only after Unavailable. The text must not be etcd's, which etcd's Go client would
-// convert to DataLoss.
-var ErrCorruptMember = status.Error(codes.Unavailable, "this member serves no keys because it has a CORRUPT alarm")
-
 // end sends the call's status, unless one was already sent. A nil error means OK. It returns the
 // error that the client will see.
 func (r *response) end(err error) error {
