@@ -16,6 +16,7 @@ import (
 
 	"kvd/internal/api/credential"
 	"kvd/internal/api/usage"
+	"kvd/internal/state/watch/eager"
 	"kvd/internal/testkit"
 	"kvd/internal/transport/rpc"
 )
@@ -234,7 +235,7 @@ func TestAProxysConnectionCountsForAUserOnlyWhileInUse(t *testing.T) {
 		_, err := pb.NewKVClient(conn).Range(u.ann, &pb.RangeRequest{Key: []byte("a")})
 		return err
 	}
-	agent := grpc.WithUserAgent(fmt.Sprint(proxyAgent, 1))
+	agent := grpc.WithUserAgent(fmt.Sprint(eager.ProxyAgent, 1))
 	testkit.Must(t, get(u.dial(agent)))
 	stream := testkit.Value(pb.NewWatchClient(u.dial(agent)).Watch(u.ann))(t)
 	testkit.Must(t, stream.Send(watchRequest("a", "")))

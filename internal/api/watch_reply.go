@@ -36,20 +36,11 @@ const (
 // encode encodes the response. events are encoded WatchResponse.events fields, which are shared
 // with other watchers.
 func (r *watchReply) encode(events [][]byte) *rpc.Message {
-	bytes := 0
-	for _, e := range events {
-		bytes += len(e)
+	head := r.append(make([]byte, 0, watchHeadBytes+len(r.reason)))
+	if len(events) == 0 {
+		return newMessage(head)
 	}
-	head := watchHeadBytes + len(r.reason)
-	if bytes <= joinBytes {
-		b := r.append(make([]byte, 0, head+bytes))
-		for _, e := range events {
-			b = append(b, e...)
-		}
-		return newMessage(b)
-	}
-	out := make(mem.BufferSlice, 0, 1+len(events))
-	out = append(out, mem.SliceBuffer(r.append(make([]byte, 0, head))))
+	out := append(make(mem.BufferSlice, 0, 1+len(events)), mem.SliceBuffer(head))
 	for _, e := range events {
 		out = append(out, mem.SliceBuffer(e))
 	}

@@ -512,7 +512,7 @@ func TestLeaderUnreachableFromTheClientIsNotReportedAsMissing(t *testing.T) {
 	e := healthyExamination(3)
 	e.down(0, context.DeadlineExceeded)
 	e.markObscured()
-	if got := e.Health(); !strings.HasPrefix(got, "UNKNOWN: the cluster has quorum, but only 2 of 3 voters can be queried from here, and the leader m1 is not among them; check that the client URLs") {
+	if got := e.Health(); !strings.HasPrefix(got, "UNKNOWN: the cluster has quorum, but only 2 of 3 voters can be queried from here, and the leader m1 is not among them; a starting member is silent until it has caught up; otherwise, check that the client URLs") {
 		t.Error(got)
 	}
 	for _, f := range e.diagnose() {

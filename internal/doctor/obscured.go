@@ -51,8 +51,7 @@ func reportedLeader(members []*Member) uint64 {
 // onlyPeersReach reports whether a member does not respond to this client, although another member is
 // connected to it.
 func (c *Cluster) onlyPeersReach(m *Member) bool {
-	isExplained := errors.As(m.Err, new(cannotWriteError))
-	return !m.Up() && !isExplained && slices.ContainsFunc(c.up(), func(other *Member) bool {
+	return !m.Up() && !errors.As(m.Err, new(cannotWriteError)) && slices.ContainsFunc(c.up(), func(other *Member) bool {
 		return other.metrics != nil && other.metrics.peers[m.GetID()]
 	})
 }
@@ -95,11 +94,11 @@ func (c *Cluster) describeObscured() string {
 
 // partitionCaveat returns a caveat to append to a report of lost quorum or a missing leader,
 // because a host cannot tell whether the others have failed or it is partitioned from them. It
-// returns "" if all missing voters refused the connection, which shows that their hosts are
-// reachable.
+// returns "" if all missing voters refused the connection or are connected to a member, which shows
+// that their hosts are reachable.
 func partitionCaveat(members []*Member) string {
 	mayBeRunning := func(m *Member) bool {
-		return !m.Up() && !m.GetIsLearner() && m.GetName() != "" && Reason(m.Err) != "connection refused"
+		return !m.Up() && !m.obscured && !m.GetIsLearner() && m.GetName() != "" && Reason(m.Err) != "connection refused"
 	}
 	if slices.ContainsFunc(members, mayBeRunning) {
 		return "; if the other hosts are running, check there whether only this host is partitioned"
@@ -122,7 +121,8 @@ func (c *Cluster) accessRemedy() string {
 			"and " + network
 	}
 	if slices.ContainsFunc(c.Members, func(m *Member) bool { return m.obscured && errors.Is(m.Err, context.DeadlineExceeded) }) {
-		return network + "; a starting member, a frozen process, packet loss or a wrong MTU has the same effect"
+		return "a starting member is silent until it has caught up; otherwise, " + network +
+			"; a frozen process, packet loss or a wrong MTU has the same effect"
 	}
 	return network
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"io"
 	"net/http"
 	"strings"
 	"testing"
@@ -165,4 +166,26 @@ func TestProxyCoalescesJSONWatches(t *testing.T) {
 	}
 	cancel()
 	testkit.Eventually(t, "nothing of them is left", func() bool { return p.Metric(t, "kvd_proxy_member_watches") == 0 })
+}
+
+// Patroni would promote a second primary from the old keys of a member that is cut off.
+func TestAProxyGivesNoJSONClientOldKeys(t *testing.T) {
+	t.Parallel()
+	c := oracle.StartCluster(t, []oracle.Binary{oracle.Kvd(t)}, oracle.ClusterOptions{Size: 3})
+	p := proxyBefore(t, c.Members[0], oracle.Options{Name: "proxy"})
+	mustPut(t, c.Members[0].Client(), "k", "old")
+	c.Members[1].Stop()
+	c.Members[2].Stop()
+	testkit.Retry(t, "a gRPC client reads the old value", func(ctx context.Context) error {
+		_, err := pb.NewKVClient(p.Dial()).Range(ctx, &pb.RangeRequest{Key: []byte("k"), Serializable: true})
+		return err
+	})
+	body := strings.NewReader(`{"key":"aw==","serializable":true}`)
+	r := testkit.Value(http.NewRequestWithContext(t.Context(), http.MethodPost, p.ClientURL+"/v3/kv/range", body))(t)
+	r.Header.Set("Grpc-Timeout", "1S")
+	answer := testkit.Value(http.DefaultClient.Do(r))(t)
+	defer answer.Body.Close()
+	if answer.StatusCode == http.StatusOK {
+		t.Errorf("a JSON client reads %s", testkit.Value(io.ReadAll(answer.Body))(t))
+	}
 }

@@ -152,11 +152,6 @@ func (s *Server) rejectOrigin(w http.ResponseWriter, r *http.Request) {
 // maxEchoedBytes limits how much client-supplied text is repeated in a response or log line.
 const maxEchoedBytes = 200
 
-// allows reports whether a list allows name. An empty list and the entry "*" allow every name.
-func allows(list []string, name string) bool {
-	return len(list) == 0 || slices.Contains(list, "*") || slices.Contains(list, name)
-}
-
 // hostname returns a Host header without its port.
 func hostname(host string) string {
 	if name, _, err := net.SplitHostPort(host); err == nil {
@@ -174,7 +169,9 @@ func setCORSHeaders(w http.ResponseWriter, origin string) {
 // hostAllowed reports whether the whitelist allows a host. Listing localhost or any of its
 // addresses allows all of them.
 func (s *Server) hostAllowed(host string) bool {
-	return allows(s.o.HostWhitelist, host) || isLocalhost(host) && slices.ContainsFunc(s.o.HostWhitelist, isLocalhost)
+	return len(s.o.HostWhitelist) == 0 || slices.ContainsFunc(s.o.HostWhitelist, func(listed string) bool {
+		return listed == "*" || listed == host || isLocalhost(listed) && isLocalhost(host)
+	})
 }
 
 // isLocalhost reports whether a host is localhost, by name or by address.

@@ -205,6 +205,10 @@ func (f *File) attach(file *os.File) (h *handle, err error) {
 			"to twice the size of the file, including its expected growth",
 			f.path, ErrMemoryLimit, err.Error()) // not wrapped, so that callers cannot match the errno
 	}
+	if errors.Is(err, unix.ENOMEM) {
+		return nil, fmt.Errorf("%s: cannot map %d GiB of address space: %w; raise LimitAS= or ulimit -v, or lower quota-backend-bytes",
+			f.path, o.InitialMmapSize>>30, err)
+	}
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", f.path, err)
 	}
