@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"slices"
 	"strings"
 	"time"
 
@@ -120,7 +119,7 @@ func (s *session) survey(ctx context.Context, client *doctor.Client) (*doctor.Cl
 		return nil, cli.Failf(cli.ExitInterrupted, "interrupted")
 	case errors.As(err, &dialErr):
 		return nil, s.explainLogin(ctx, dialErr)
-	case errors.Is(err, context.DeadlineExceeded) && s.anyIsSilent(ctx):
+	case errors.Is(err, context.DeadlineExceeded) && !s.UsesLocalSocket() && s.AnyMayListen(ctx):
 		return nil, s.clusterError(cli.ExitError, fmt.Errorf("%w: one possible cause is a starting member, "+
 			"which is silent until it has caught up; "+
 			"on its host, \"sudo kvctl doctor\" without --endpoints shows what it is waiting for", err))
@@ -128,17 +127,6 @@ func (s *session) survey(ctx context.Context, client *doctor.Client) (*doctor.Cl
 		return nil, s.clusterError(cli.ExitError, err)
 	}
 	return v, nil
-}
-
-// anyIsSilent reports whether an endpoint other than the local socket neither refuses a connection nor fails
-// its TLS handshake.
-func (s *session) anyIsSilent(ctx context.Context) bool {
-	ctx, cancel := context.WithTimeout(ctx, time.Second)
-	defer cancel()
-	return !s.UsesLocalSocket() && slices.ContainsFunc(s.Spec.Endpoints, func(endpoint string) bool {
-		err := s.CheckReachable(ctx, endpoint)
-		return err == nil || errors.Is(err, context.DeadlineExceeded)
-	})
 }
 
 // explainLogin adds the likely cause to the error if a login timed out or found no leader.
@@ -150,7 +138,7 @@ func (s *session) explainLogin(ctx context.Context, failed *cli.Error) error {
 		err := fmt.Errorf("%w: cannot verify a server's certificate: x509: %s", failed.Err, cause)
 		return &cli.Error{Code: failed.Code, Hint: failed.Hint, Err: err}
 	}
-	if !s.anyIsSilent(ctx) && !s.AnyReachable(ctx) {
+	if !s.AnyMayListen(ctx) {
 		return failed
 	}
 	err := fmt.Errorf("%w: logging in needs a quorum and an endpoint that can write, which a starting member cannot; to avoid the login, "+

@@ -1,13 +1,12 @@
 package ui
 
 import (
-	"bytes"
 	"context"
 	"crypto/tls"
 	"errors"
-	"io"
 	"net"
 	"net/http"
+	"net/http/httptest"
 	"net/url"
 	"slices"
 	"sync"
@@ -198,23 +197,12 @@ func (r *routes) get(ctx context.Context, endpoint, path string) (*http.Response
 		return nil, err
 	}
 	if endpoint == r.self {
-		w := &recorder{header: http.Header{}, status: http.StatusOK}
+		w := httptest.NewRecorder()
 		r.monitoring.ServeHTTP(w, request)
-		return &http.Response{StatusCode: w.status, Status: http.StatusText(w.status), Header: w.header, Body: io.NopCloser(w)}, nil
+		return w.Result(), nil
 	}
 	return r.send(request, false)
 }
-
-// recorder is an http.ResponseWriter that keeps the response in memory.
-type recorder struct {
-	bytes.Buffer
-	header http.Header
-	status int
-}
-
-func (r *recorder) Header() http.Header { return r.header }
-
-func (r *recorder) WriteHeader(status int) { r.status = status }
 
 // send sends an HTTP request. It does not follow redirects, so that the member's certificate is
 // presented only to members.

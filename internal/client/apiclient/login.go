@@ -125,11 +125,12 @@ func (c *Connector) LoginAt(ctx context.Context, endpoint string) (string, error
 	return resp.Token, nil
 }
 
-// AnyReachable reports whether at least one endpoint accepts a connection.
-func (c *Connector) AnyReachable(ctx context.Context) bool {
+// AnyMayListen reports whether an endpoint accepts a connection or stays silent, as a starting member does.
+func (c *Connector) AnyMayListen(ctx context.Context) bool {
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
 	return slices.ContainsFunc(c.Spec.Endpoints, func(endpoint string) bool {
-		ctx, cancel := context.WithTimeout(ctx, cmp.Or(c.Spec.DialTimeout, c.Timeout))
-		defer cancel()
-		return c.CheckReachable(ctx, endpoint) == nil
+		err := c.CheckReachable(ctx, endpoint)
+		return err == nil || errors.Is(err, context.DeadlineExceeded)
 	})
 }

@@ -75,7 +75,8 @@ func isTransient(err error) bool {
 		return known.Code() == codes.Unavailable || errors.Is(err, rpctypes.ErrTooManyRequests)
 	}
 	overloaded := err != nil && strings.HasSuffix(err.Error(), rpctypes.ErrTooManyRequests.Error())
-	unavailable := status.Code(err) == codes.Unavailable && !errors.Is(err, apierror.ErrCorruptMember) // The client has tried all endpoints.
+	isCorrupt := errors.Is(err, apierror.ErrCorruptMember) // The client has tried all endpoints.
+	unavailable := status.Code(err) == codes.Unavailable && !isCorrupt
 	return overloaded || unavailable || isRateLimit(err)
 }
 
