@@ -95,7 +95,7 @@ func TestOnlyListedHostsReachTheGateway(t *testing.T) {
 func TestGatewayAuthenticatesTokens(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
-	reference, underTest := pair(t, "--bcrypt-cost=4")
+	reference, underTest := pair(t, etcdDefaultCORS, "--bcrypt-cost=4")
 	var responses [2][]string
 	for i, m := range []*oracle.Member{reference, underTest} {
 		responses[i] = withTokens(t, m)

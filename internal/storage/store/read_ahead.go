@@ -6,9 +6,9 @@ import (
 	"sort"
 	"unsafe"
 
-	"kvd/internal/base/invariant"
-
 	"golang.org/x/sys/unix"
+
+	"kvd/internal/base/invariant"
 )
 
 // bbolt advises the kernel to read single pages, so a long read of an uncached file would wait for the

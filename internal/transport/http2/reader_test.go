@@ -9,10 +9,10 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"kvd/internal/testkit"
-
 	"golang.org/x/net/http2"
 	"golang.org/x/net/http2/hpack"
+
+	"kvd/internal/testkit"
 )
 
 // batch sends several frames in one write, so that the server gets them in one read.
