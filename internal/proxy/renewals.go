@@ -1,6 +1,7 @@
 package proxy
 
 import (
+	"container/list"
 	"context"
 	"errors"
 	"io"
@@ -46,7 +47,7 @@ type renewalStream struct {
 
 	mu     sync.Mutex
 	leases map[int64]*renewal
-	queue  []int64       // leases whose renewal is ready to be sent
+	queue  list.List     // IDs of the leases whose renewal is ready to be sent
 	wake   chan struct{} // capacity 1; signals that queue has grown
 }
 
@@ -54,6 +55,7 @@ type renewalStream struct {
 type renewal struct {
 	sent, next []*renewalClient // clients waiting for the renewal in flight, and for the next one
 	tries      int
+	queued     *list.Element // the place in the queue; valid while sent is empty
 }
 
 // renewalClient is one client's LeaseKeepAlive stream.
@@ -61,6 +63,7 @@ type renewalClient struct {
 	responses chan *pb.LeaseKeepAliveResponse // capacity maxRenewals
 	slots     chan struct{}                   // a semaphore with one element per outstanding renewal
 	failed    chan error                      // capacity 1
+	unsent    map[int64]bool                  // the leases whose next renewal it waits for; guarded by renewalStream.mu
 }
 
 func (r *renewalClient) fail(err error) {
@@ -119,6 +122,7 @@ func (rs *renewals) serve(in rpc.Stream) error {
 		responses: make(chan *pb.LeaseKeepAliveResponse, maxRenewals),
 		slots:     make(chan struct{}, maxRenewals),
 		failed:    make(chan error, 1),
+		unsent:    map[int64]bool{},
 	}
 	ended := make(chan error, 1)
 	go func() { ended <- s.read(in, r) }() // exits when the call ends
@@ -178,6 +182,7 @@ func (s *renewalStream) renew(lease int64, client *renewalClient) {
 		s.leases[lease] = r
 	}
 	r.next = append(r.next, client)
+	client.unsent[lease] = true
 	if len(r.sent) == 0 && len(r.next) == 1 {
 		s.queueLocked(lease)
 	}
@@ -186,22 +191,23 @@ func (s *renewalStream) renew(lease int64, client *renewalClient) {
 // withdraw drops a departed client's unsent renewals, which would otherwise pile up while no member is
 // reachable.
 func (s *renewalStream) withdraw(client *renewalClient) {
-	if len(client.slots) == 0 {
-		return
-	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for lease, r := range s.leases {
+	for lease := range client.unsent {
+		r := s.leases[lease]
+		if r == nil { // The renewal has failed.
+			continue
+		}
 		r.next = slices.DeleteFunc(r.next, func(other *renewalClient) bool { return other == client })
 		if len(r.sent)+len(r.next) == 0 {
 			delete(s.leases, lease)
+			s.queue.Remove(r.queued)
 		}
 	}
-	s.queue = slices.DeleteFunc(s.queue, func(lease int64) bool { return s.leases[lease] == nil })
 }
 
 func (s *renewalStream) queueLocked(lease int64) {
-	s.queue = append(s.queue, lease)
+	s.leases[lease].queued = s.queue.PushBack(lease)
 	select {
 	case s.wake <- struct{}{}:
 	default:
@@ -268,17 +274,20 @@ func (s *renewalStream) exchange(ctx context.Context) error {
 }
 
 // dequeue returns the leases to renew, and marks their waiting clients as in flight.
-func (s *renewalStream) dequeue() []int64 {
+func (s *renewalStream) dequeue() (leases []int64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	queue := s.queue
-	s.queue = nil
-	for _, lease := range queue {
+	for s.queue.Len() > 0 {
+		lease := s.queue.Remove(s.queue.Front()).(int64)
+		leases = append(leases, lease)
 		r := s.leases[lease]
+		for _, client := range r.next {
+			delete(client.unsent, lease)
+		}
 		r.sent = append(r.sent, r.next...)
 		r.next = nil
 	}
-	return queue
+	return leases
 }
 
 // receive delivers the member's responses to the clients.
@@ -319,7 +328,7 @@ func (s *renewalStream) deliver(resp *pb.LeaseKeepAliveResponse) {
 func (s *renewalStream) retry(err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.queue = nil
+	s.queue.Init()
 	for lease, r := range s.leases {
 		if !errors.Is(err, errUnhealthy) { // During an election, the members become unhealthy one after another.
 			r.tries++

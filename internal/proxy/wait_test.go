@@ -124,7 +124,7 @@ func TestWaitingRenewalsAreDroppedWithTheirClient(t *testing.T) {
 			defer p.renewals.release(s)
 			s.mu.Lock()
 			defer s.mu.Unlock()
-			return len(s.leases) == n && len(s.queue) == n
+			return len(s.leases) == n && s.queue.Len() == n
 		})
 	}
 	ctx, leave := context.WithCancel(t.Context())
