@@ -39,6 +39,7 @@ type fakeMember struct {
 	streams          int      // open watch streams
 	maxWatches       int      // if not 0, further watches are rejected
 	resumable        int      // number of watches beyond maxWatches that are accepted with a start revision
+	overflows        int      // streams that were ended for lack of room
 	progressRequests int
 	renewals         int
 	ranges           int
@@ -338,6 +339,7 @@ func (w *fakeStream) create(r *pb.WatchCreateRequest) error {
 	case r.StartRevision < 0:
 		reason = "etcdserver: mvcc: required revision has been compacted"
 	case isFull && r.StartRevision > 0: // as kvd does for a watch that may be resuming
+		f.count(&f.overflows, 1)
 		return status.Error(codes.Unavailable, "too many watchers")
 	case isFull:
 		reason = reasonFull

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -25,6 +26,9 @@ const (
 	// maxPendingCreates limits the unanswered create requests on a stream. Each counts toward the member's
 	// limit on watchers, even if it is about to be merged.
 	maxPendingCreates = 64
+	// historyWindow is how long a new history stream accepts watches. A long replay thus delays only the
+	// watches that began to read history at the same time.
+	historyWindow = 100 * time.Millisecond
 	// minRefusals is how often members must refuse a watch or its stream before the watch is rejected.
 	minRefusals = 3
 	// The backoff between attempts to move a stream to another member.
@@ -39,8 +43,7 @@ const (
 type streamKey struct {
 	caller   identity       // a member takes the token and the leader requirement from the stream
 	progress bool           // the stream asks for eager notifications
-	lagged   bool           // the watches read history for slow clients, which would delay other watches
-	resuming bool           // the watches are created with their start revisions at once; see rejectedLocked
+	history  bool           // the watches are created with their start revisions; see watches
 	only     *upstreamWatch // if not nil, the stream carries no other watch
 }
 
@@ -48,16 +51,15 @@ type streamKey struct {
 // fails, the stream is opened on another one and creates its watches again. It ends when it has no
 // users. watches.mu guards its fields.
 type memberStream struct {
-	set    *watches
-	key    streamKey
-	cancel context.CancelFunc
-	wake   chan struct{} // capacity 1; signals that there are requests to send
+	set     *watches
+	key     streamKey
+	started time.Time
+	cancel  context.CancelFunc
+	wake    chan struct{} // capacity 1; signals that there are requests to send
 
-	watches  map[*upstreamWatch]bool
-	capacity int            // the number of watches at which the stream takes no more
-	holds    int            // callers that need the stream even if it has no watches
-	header   []byte         // the latest response header
-	query    *revisionQuery // the query that is to be sent next, or nil
+	watches map[*upstreamWatch]bool
+	header  []byte         // the latest response header
+	query   *revisionQuery // the query that is to be sent next, or nil
 	memberState
 }
 
@@ -67,17 +69,16 @@ type memberState struct {
 	waiting []*upstreamWatch         // watches whose create request is not queued yet
 	outbox  []*pb.WatchRequest
 	pending []func(*response) // the handlers of create responses, which arrive in the order of the requests
+	full    bool              // the member has had no room for a watch, and none has ended since
 
 	askers      map[*watchStream]bool // client streams that wait for the next progress response
 	progressDue bool                  // a progress request is to be sent
-	asked       int                   // number of progress requests sent
-	answered    int                   // the latest progress response belongs to this request or a later one
 }
 
 // streamLocked returns a member stream that has room for a watch, and starts one if necessary.
 func (ws *watches) streamLocked(key streamKey) *memberStream {
 	for _, m := range ws.streams[key] {
-		if len(m.watches) < m.capacity {
+		if len(m.watches) < watchesPerStream && !m.full && !m.isSealed() {
 			return m
 		}
 	}
@@ -87,7 +88,7 @@ func (ws *watches) streamLocked(key streamKey) *memberStream {
 	}
 	m := &memberStream{
 		set: ws, key: key, cancel: cancel, wake: make(chan struct{}, 1),
-		watches: map[*upstreamWatch]bool{}, capacity: watchesPerStream,
+		watches: map[*upstreamWatch]bool{}, started: time.Now(),
 	}
 	m.resetLocked()
 	if !ws.closed {
@@ -97,12 +98,26 @@ func (ws *watches) streamLocked(key streamKey) *memberStream {
 	return m
 }
 
-func (m *memberStream) resetLocked() {
-	m.memberState = memberState{byID: map[int64]*upstreamWatch{}, askers: map[*watchStream]bool{}}
+// isSealed reports whether m is a history stream that accepts no more watches.
+func (m *memberStream) isSealed() bool {
+	return m.key.history && time.Since(m.started) >= historyWindow
 }
 
+// isSettledLocked reports whether m is a history stream that has no watch left to create on its member.
+func (m *memberStream) isSettledLocked() bool {
+	return m.isSealed() && len(m.byID) == len(m.watches)
+}
+
+func (m *memberStream) resetLocked() {
+	m.memberState = memberState{byID: map[int64]*upstreamWatch{}, askers: map[*watchStream]bool{}}
+	if m.key.history {
+		m.queryLocked() // A full member responds to this, unlike one that is down; see follow.
+	}
+}
+
+// endIfUnusedLocked ends the stream if it has no watches and no unanswered query.
 func (m *memberStream) endIfUnusedLocked() {
-	if len(m.watches) == 0 && m.holds == 0 {
+	if len(m.watches) == 0 && m.query == nil && len(m.pending) == 0 {
 		m.endLocked()
 	}
 }
@@ -141,7 +156,9 @@ func (m *memberStream) run(ctx context.Context) {
 			m.lost(err)
 			return
 		}
-		m.refused(err, max(minRefusals, healthy))
+		if isRefusal(err) {
+			m.refused(err, max(minRefusals, healthy))
+		}
 		m.lost(nil)
 		if responded {
 			wait = watchBackoff
@@ -188,22 +205,18 @@ func (m *memberStream) lost(err error) {
 		u.endIfUnusedLocked()
 	}
 	m.resetLocked()
-	for u := range m.watches {
-		m.waiting = append(m.waiting, u)
-	}
-	if err != nil {
+	// The watches that were open go first, so that the same ones are left over if there is no room for all.
+	m.waiting = slices.SortedFunc(maps.Keys(m.watches), func(a, b *upstreamWatch) int { return a.rejections - b.rejections })
+	if err != nil || len(m.watches) == 0 {
 		m.endLocked()
 	}
 }
 
-// refused checks whether the stream has failed because of a limit. If so, it counts that against the
-// watches that are not open, and cancels those that have used up their attempts.
+// refused counts a refusal of the stream against the watches that are not open, and cancels those
+// that have used up their attempts.
 func (m *memberStream) refused(err error, attempts int) {
 	m.set.mu.Lock()
 	defer m.set.mu.Unlock()
-	if mayBeFull := m.key.resuming && len(m.pending) > 0; !mayBeFull && !isRefusal(err) {
-		return
-	}
 	reason := status.Errorf(codes.ResourceExhausted, "kvd proxy: the members refuse this watch: %s", status.Convert(err).Message())
 	r := &response{header: m.header, created: true, canceled: true, tail: rejectionTail(reason.Error())}
 	rejected := 0
@@ -239,7 +252,15 @@ func (m *memberStream) follow(ctx context.Context) (responded bool, err error) {
 		sending.Go(func() { m.send(ctx, out) })
 		responded, err = m.receive(out)
 	}
-	if status.Code(err) == codes.Unavailable && !isPermanent(err) && !isRefusal(err) || servesNoClients(err) {
+	isDown := status.Code(err) == codes.Unavailable && !isPermanent(err) && !isRefusal(err)
+	m.set.mu.Lock()
+	isCreating := len(m.byID) < len(m.watches)
+	m.set.mu.Unlock()
+	if isDown && responded && m.key.history && isCreating {
+		// This is how a member reports that it has no room for a watch with a start revision.
+		return true, status.Error(codes.ResourceExhausted, status.Convert(err).Message())
+	}
+	if isDown || servesNoClients(err) {
 		es.eject(e, err)
 	}
 	return responded, err
@@ -280,7 +301,7 @@ func (m *memberStream) requests() []*pb.WatchRequest {
 		m.waiting = m.waiting[1:]
 		switch {
 		case !m.watches[u]:
-		case m.key.resuming || u.next < 0: // The member rejects a negative revision.
+		case m.key.history || u.next < 0: // The member rejects a negative revision.
 			u.createLocked(u.next)
 		default:
 			u.createLocked(0)
@@ -341,6 +362,7 @@ func (m *memberStream) handle(r *response) {
 		m.pending = m.pending[1:]
 		handle(r)
 		m.signal()
+		m.endIfUnusedLocked()
 	case r.id == -1 || r.id == eager.MarkedID:
 		m.progressedLocked(r)
 	case u != nil:

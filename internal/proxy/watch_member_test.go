@@ -3,7 +3,9 @@ package proxy
 import (
 	"fmt"
 	"runtime"
+	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -95,39 +97,102 @@ func TestAnotherClientsWatchDoesNotSuppressProgress(t *testing.T) {
 	w.wantProgress(6)
 
 	openWatchStream(t, conn).add("past", 2)
-	before := counted(member, func() int { return member.progressRequests })
-	testkit.Must(t, w.stream.Send(askProgress))
-	testkit.Eventually(t, "the member ignores a request", func() bool {
-		return counted(member, func() int { return member.progressRequests }) > before
-	})
+	w.wantProgress(h.put("other", "v"))
 	close(caughtUp)
-	if r := testkit.Value(w.stream.Recv())(t); r.WatchId != -1 {
-		t.Errorf("got %v", r)
-	}
 
 	h.compact(5)
 	openWatchStream(t, conn).add("compacted", 2).compactedAt()
 	w.wantProgress(h.put("other", "v"))
 }
 
-// The progress response was generated before the watch existed. If it counted, the watch would be merged
-// with the live one and lose its history.
+// awaitStreams waits until the proxy has the given numbers of live streams and history streams.
+func awaitStreams(t *testing.T, p *Proxy, live, history int) {
+	t.Helper()
+	testkit.Eventually(t, "the proxy has the expected streams", func() bool {
+		p.watches.mu.Lock()
+		defer p.watches.mu.Unlock()
+		n := map[bool]int{}
+		for key, streams := range p.watches.streams {
+			n[key.history] += len(streams)
+		}
+		return n[false] == live && n[true] == history
+	})
+}
+
+// Other keys change all the time, so no watch can simply be created again at the current revision.
+func TestWatchesLeaveTheirHistoryStreams(t *testing.T) {
+	const watches = 50
+	h := newHistory()
+	member := startFake(t, h)
+	p, conn := startProxy(t, Options{}, member)
+	h.created = func() { h.put("other", "v") }
+	h.put("other", "v")
+	w := openWatchStream(t, conn)
+	for i := range watches {
+		w.add(fmt.Sprint("k", i), 2)
+	}
+	awaitStreams(t, p, 1, 0)
+	member.awaitWatches(t, watches)
+	w.until(h.put("k0", "v"))
+}
+
+func TestALongReplayDoesNotHoldBackALaterOne(t *testing.T) {
+	h, never := newHistory(), make(chan struct{})
+	atOnce := h.behind
+	var replays atomic.Int64
+	h.behind = func() <-chan struct{} {
+		if replays.Add(1) == 1 {
+			return never
+		}
+		return atOnce()
+	}
+	p, conn := startProxy(t, Options{}, startFake(t, h))
+	h.put("other", "v")
+	openWatchStream(t, conn).add("long", 2)
+	testkit.Eventually(t, "its stream is sealed", func() bool {
+		p.watches.mu.Lock()
+		defer p.watches.mu.Unlock()
+		for u := range p.watches.catchingUp {
+			return u.stream.isSealed()
+		}
+		return false
+	})
+	w := openWatchStream(t, conn).add("short", 2)
+	w.wantProgress(2)
+	awaitStreams(t, p, 1, 1)
+	w.wantProgress(2)
+}
+
+// A progress response that was generated before the watch existed must not count for it. The watch would
+// be merged with the live one and lose its history.
 func TestOvertakenProgressSaysNothingAboutANewWatch(t *testing.T) {
 	h, caughtUp := newHistory(), make(chan struct{})
-	h.behind = func() <-chan struct{} { return caughtUp }
+	atOnce := h.behind
+	var replays atomic.Int64
+	h.behind = func() <-chan struct{} {
+		if replays.Add(1) == 1 {
+			return atOnce()
+		}
+		return caughtUp
+	}
 	member := startFake(t, h)
 	_, conn := startProxy(t, Options{}, member)
 	h.put("k", "v")
-	live := openWatchStream(t, conn).add("k", 0)
+	h.put("j", "v")
+	openWatchStream(t, conn).add("k", 0)
+	first := openWatchStream(t, conn).add("j", 2)
+	first.until(3)
 	h.overtaken.Store(true)
-	testkit.Must(t, live.stream.Send(askProgress))
+	testkit.Must(t, first.stream.Send(askProgress))
 	testkit.Eventually(t, "the response is held", func() bool { return counted(member, func() int { return member.progressRequests }) > 0 })
 	h.overtaken.Store(false)
 	past := openWatchStream(t, conn).add("k", 2)
-	testkit.Value(live.stream.Recv())(t)
+	testkit.Value(first.stream.Recv())(t)
 	close(caughtUp)
 	past.until(h.put("k", "v"))
-	past.exactly(2, 3)
+	if !slices.Equal(past.seen, []int64{2, 4}) {
+		t.Errorf("saw the revisions %v", past.seen)
+	}
 }
 
 // The stream's watches move to a member that is behind.
@@ -188,6 +253,55 @@ func TestMovedWatchesUseTheRoomForResumingOnes(t *testing.T) {
 		w.until(h.put(key, "v"))
 	}
 	w.exactly(2, 4)
+}
+
+// The member ends the stream each time that it reaches the watch for which it has no room.
+func TestOnlyTheSurplusOfMovedWatchesIsCanceled(t *testing.T) {
+	const watches = 60
+	h := newHistory()
+	members := []*fakeMember{startFake(t, h), startFake(t, h)}
+	members[1].maxWatches, members[1].resumable = 1, watches-2
+	p, conn := startProxy(t, Options{}, members[0])
+	w := openWatchStream(t, conn)
+	for i := range watches {
+		w.add(fmt.Sprint("k", i), 0)
+	}
+	p.endpoints.replace([]string{members[1].address})
+	surplus := testkit.Value(w.stream.Recv())(t)
+	if !surplus.Canceled || !strings.Contains(surplus.CancelReason, "too many watchers") {
+		t.Fatalf("got %v", surplus)
+	}
+	if n := counted(members[1], func() int { return members[1].overflows }); n > 2*minRefusals {
+		t.Errorf("the member had to end %d streams", n)
+	}
+	for i := range int64(watches) {
+		if revision := h.put(fmt.Sprint("k", i), "v"); i != surplus.WatchId {
+			w.until(revision)
+		}
+	}
+	p.endpoints.mu.Lock()
+	defer p.endpoints.mu.Unlock()
+	for _, e := range p.endpoints.all {
+		if !e.ejectedUntil.IsZero() {
+			t.Errorf("the member was ejected: %s", e.lastError)
+		}
+	}
+}
+
+func TestAStreamGrowsAgainWhenAWatchHasLeftIt(t *testing.T) {
+	member := startFake(t, newHistory())
+	member.maxWatches = 2
+	_, conn := startProxy(t, Options{}, member)
+	w := openWatchStream(t, conn).add("j", 0).add("k", 0)
+	if r := w.exchange(createRequest(&pb.WatchCreateRequest{Key: []byte("l"), ProgressNotify: true})); !r.Canceled {
+		t.Fatalf("got %v", r)
+	}
+	member.count(&member.maxWatches, 1)
+	w.exchange(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: 1}}})
+	w.add("l", 0).add("m", 0)
+	if n := counted(member, func() int { return member.streams }); n != 1 {
+		t.Errorf("the watches use %d streams", n)
+	}
 }
 
 func TestWatchesThatDoNotFitGoToAnotherMember(t *testing.T) {

@@ -13,7 +13,7 @@ import (
 
 const (
 	// progressRetry is the interval at which progress requests to members are repeated. A member ignores
-	// one while any watch on the stream is catching up, even if that is another client's watch.
+	// one while any watch on the stream is catching up.
 	progressRetry = 100 * time.Millisecond
 	// progressTimeout is how long the proxy tries to answer a client's progress request.
 	progressTimeout = 3 * time.Second
@@ -49,9 +49,10 @@ func (m *memberStream) queueProgressLocked() {
 			m.answerLocked() // etcd can send the progress response first
 		})
 	}
-	if m.progressDue {
+	// etcd's response to a create request can overtake an earlier progress response, which says nothing
+	// about the new watch's history. A history stream therefore creates all of its watches first.
+	if m.progressDue && (!m.key.history || m.isSettledLocked()) {
 		m.progressDue = false
-		m.asked++
 		m.outbox = append(m.outbox, &pb.WatchRequest{
 			RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}},
 		})
@@ -64,26 +65,12 @@ func (m *memberStream) requestProgressLocked() {
 }
 
 // progressedLocked handles a progress response or an eager notification, which concern the whole stream.
-//
-// etcd's response to a create request can overtake an earlier progress response, which says nothing
-// about the new watch's history. A response therefore counts for a watch that is catching up only if
-// it is known to be the later one: by its revision, or because the earlier requests are used up.
 func (m *memberStream) progressedLocked(r *response) {
-	isResponse := r.id == -1
-	if isResponse {
-		m.answered++
-	}
 	for _, u := range m.byID {
-		if isResponse && r.revision > u.openedAt {
-			m.answered = max(m.answered, u.askedBefore+1)
+		if u.live || r.id == -1 { // Only a response is known to follow the creation of the watch.
+			u.progressedLocked(r)
 		}
-		if !u.live && r.revision <= u.openedAt && m.answered <= u.askedBefore {
-			m.requestProgressLocked()
-			continue
-		}
-		wasLive := u.live
-		u.progressedLocked(r)
-		if !wasLive {
+		if m.key.history {
 			u.mergeLocked()
 		}
 	}
@@ -116,6 +103,7 @@ func (ws *watches) retryProgress() {
 	ws.retry = nil
 	for u := range ws.catchingUp {
 		u.stream.requestProgressLocked()
+		u.leaveHistoryLocked()
 	}
 	now := time.Now()
 	for s := range ws.asking {
@@ -259,7 +247,6 @@ func (ws *watches) detachWithHeader(ctx context.Context, w *clientWatch) []byte 
 	} else {
 		m = ws.streamLocked(streamKey{caller: w.key.caller, progress: w.key.progress})
 	}
-	m.holds++
 	q := m.queryLocked()
 	ws.detachLocked(&w.subscription)
 	ws.mu.Unlock()
@@ -271,8 +258,6 @@ func (ws *watches) detachWithHeader(ctx context.Context, w *clientWatch) []byte 
 	}
 	ws.mu.Lock()
 	defer ws.mu.Unlock()
-	m.holds--
-	m.endIfUnusedLocked()
 	if q.response == nil {
 		return w.header
 	}

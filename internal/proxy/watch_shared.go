@@ -2,6 +2,7 @@ package proxy
 
 import (
 	"log/slog"
+	"math"
 	"sync"
 	"time"
 
@@ -34,10 +35,11 @@ type watchKey struct {
 //	                  │  └──── created, needs none ───────▶  live
 //	                  └─────── member lost, in any state ── opened, live
 //
-// A closed watch is first created without a start revision. Only if the response shows that it needs
-// history is it created again with one. This keeps it from affecting the other watches of its stream:
-// a start revision in the future makes the member ignore the stream's progress requests, and a member
-// at max-watchers ends the whole stream instead of rejecting a watch that has a start revision.
+// A closed watch is first created on a live stream, without a start revision. If the response shows
+// that it needs history, it is created again on a history stream, which it leaves when it is live. This
+// keeps it from affecting live watches: a member ignores a stream's progress requests while a watch is
+// catching up or starts in the future, and a member at max-watchers ends the whole stream instead of
+// rejecting a watch that has a start revision.
 //
 // An upstream watch ends in any state when its last subscription leaves: because the subscriber
 // detaches, the member cancels the watch, it fails with an error that any member would return, or
@@ -74,9 +76,9 @@ type watches struct {
 	mu         sync.Mutex
 	streams    map[streamKey][]*memberStream
 	shared     map[watchKey][]*upstreamWatch // the open watches; a key has several while some are catching up
-	catchingUp map[*upstreamWatch]bool
-	asking     map[*watchStream]bool // client streams with unanswered progress requests
-	retry      *time.Timer           // runs retryProgress; nil while nothing waits for progress
+	catchingUp map[*upstreamWatch]bool       // the open watches that are to leave their history streams
+	asking     map[*watchStream]bool         // client streams with unanswered progress requests
+	retry      *time.Timer                   // runs retryProgress; nil while nothing waits for progress
 	eager      *eager.Notifier
 	closed     bool
 }
@@ -107,8 +109,8 @@ func (ws *watches) close() {
 	}
 }
 
-// subscriber receives the responses of an upstream watch. It is implemented by clientWatch and
-// cacheGuard.
+// subscriber receives the responses of an upstream watch. It is implemented by clientWatch,
+// cacheGuard and standby.
 type subscriber interface {
 	// created is called when the watch is established, as of the revision in the header. It reports
 	// whether the subscriber stays attached.
@@ -144,7 +146,7 @@ type subscription struct {
 func (ws *watches) attach(s *subscription, from int64) {
 	ws.mu.Lock()
 	defer ws.mu.Unlock()
-	ws.attachLocked(s, from, false)
+	ws.attachLocked(s, from)
 }
 
 // resume reattaches a lagging client watch, unless the client has canceled it or disconnected.
@@ -152,16 +154,16 @@ func (ws *watches) resume(w *clientWatch) {
 	ws.mu.Lock()
 	defer ws.mu.Unlock()
 	if w.stream.has(w) {
-		ws.attachLocked(&w.subscription, w.next, true)
+		ws.attachLocked(&w.subscription, w.next)
 	}
 }
 
-func (ws *watches) attachLocked(s *subscription, from int64, lagged bool) {
+func (ws *watches) attachLocked(s *subscription, from int64) {
 	u := &upstreamWatch{key: s.key, next: from, subscriptions: map[*subscription]bool{s: true}}
 	s.upstream = u
 	s.next = from
 	ws.metrics.memberWatches.Inc()
-	u.placeLocked(ws, streamKey{caller: s.key.caller, progress: s.key.progress, lagged: lagged})
+	u.placeLocked(ws, false)
 }
 
 // removeLocked removes a subscription from u.
@@ -189,11 +191,13 @@ func (ws *watches) detachLocked(s *subscription) {
 
 // mergeTargetLocked returns another upstream watch that will deliver all events that u has yet to
 // deliver, or nil if there is none. A watch that is further behind must be live, because it would
-// otherwise delay u's subscribers. For the same reason, they never move to a stream for slow clients.
+// otherwise delay u's subscribers. For the same reason, they never leave a live watch on a
+// live stream for a history stream.
 func (u *upstreamWatch) mergeTargetLocked() *upstreamWatch {
 	for _, other := range u.stream.set.shared[u.key] {
 		covers := other.next == u.next || other.live && other.next < u.next
-		if other != u && covers && (u.stream.key.lagged || !other.stream.key.lagged) {
+		delays := u.live && !u.stream.key.history && other.stream.key.history
+		if other != u && covers && !delays {
 			return other
 		}
 	}
@@ -214,3 +218,29 @@ func (u *upstreamWatch) mergeLocked() {
 	u.subscriptions = nil
 	u.endIfUnusedLocked()
 }
+
+// leaveHistoryLocked takes the next step in moving a watch from its history stream. Once the watch is
+// live, a standby subscription opens a successor on a live stream, and mergeLocked does the rest. If the
+// successor fails, the watch stays on its stream, which is sealed.
+func (u *upstreamWatch) leaveHistoryLocked() {
+	ws := u.stream.set
+	switch {
+	case !u.live:
+	case u.standby == nil && u.stream.isSettledLocked(): // Until then, the stream's own watches need the room.
+		u.standby = &subscription{subscriber: standby{}, key: u.key, confirmed: true}
+		ws.attachLocked(u.standby, 0)
+		u.standby.next = math.MaxInt64
+	case u.standby != nil && u.standby.upstream == nil:
+		delete(ws.catchingUp, u)
+	default:
+		u.mergeLocked()
+	}
+}
+
+// standby is a subscriber that wants no events.
+type standby struct{}
+
+func (standby) created([]byte) bool         { return true }
+func (standby) rejected(*response)          {}
+func (standby) events(*response, bool) bool { return true }
+func (standby) lost(error) bool             { return false }

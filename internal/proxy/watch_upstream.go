@@ -15,20 +15,23 @@ type upstreamWatch struct {
 	key           watchKey
 	stream        *memberStream
 	subscriptions map[*subscription]bool
-	next          int64       // events before this revision were delivered; 0 until the current revision is known
-	lastProgress  *response   // the latest progress response or notification, or nil
-	fragments     []*response // fragments of an incomplete response
-	rejections    int         // how often members had no room for the watch since it was last open
+	next          int64         // events before this revision were delivered; 0 until the current revision is known
+	lastProgress  *response     // the latest progress response or notification, or nil
+	fragments     []*response   // fragments of an incomplete response
+	rejections    int           // how often members had no room for the watch since it was last open
+	standby       *subscription // keeps a successor open on a live stream; see leaveHistoryLocked
 
-	opened      bool  // the current member has created the watch
-	live        bool  // the watch is open and has caught up, so no compaction can overtake it
-	id          int64 // the member's ID for the open watch
-	openedAt    int64 // the member's revision when it created the watch
-	askedBefore int   // number of progress requests that preceded the create request on the stream
+	opened bool  // the current member has created the watch
+	live   bool  // the watch is open and has caught up, so no compaction can overtake it
+	id     int64 // the member's ID for the open watch
 }
 
-// placeLocked adds the watch to a member stream.
-func (u *upstreamWatch) placeLocked(ws *watches, key streamKey) {
+// placeLocked moves a closed watch to a live stream or a history stream.
+func (u *upstreamWatch) placeLocked(ws *watches, history bool) {
+	if u.stream != nil {
+		delete(u.stream.watches, u)
+	}
+	key := streamKey{caller: u.key.caller, progress: u.key.progress, history: history}
 	if len(u.key.key)+len(u.key.end) > maxSharedKeyBytes {
 		key.only = u
 	}
@@ -52,36 +55,34 @@ func (u *upstreamWatch) createLocked(start int64) {
 		request.Filters = append(request.Filters, pb.WatchCreateRequest_NODELETE)
 	}
 	m := u.stream
-	u.askedBefore = m.asked
 	m.createLocked(request, func(r *response) {
 		switch {
 		case m.watches[u] && r.canceled:
 			u.rejectedLocked(r)
 		case m.watches[u]:
-			u.createdLocked(r, start)
+			u.createdLocked(r)
 		case !r.canceled: // the watch has ended in the meantime
 			m.cancelLocked(r.id)
 		}
 	})
 }
 
-// createdLocked handles the response to a create request with the given start revision.
-func (u *upstreamWatch) createdLocked(r *response, start int64) {
+// createdLocked handles the response to a successful create request.
+func (u *upstreamWatch) createdLocked(r *response) {
 	m := u.stream
 	ws := m.set
 	if u.next == 0 {
 		u.next = r.revision + 1
 	}
 	needsHistory := u.next <= r.revision
-	if needsHistory && start == 0 && u.mergeTargetLocked() == nil {
+	if needsHistory && !m.key.history && u.mergeTargetLocked() == nil {
 		m.cancelLocked(r.id)
-		u.createLocked(u.next)
+		u.placeLocked(ws, true)
 		return
 	}
 	u.opened = true
 	u.live = !needsHistory
 	u.id = r.id
-	u.openedAt = r.revision
 	u.rejections = 0
 	m.byID[u.id] = u
 	ws.shared[u.key] = append(ws.shared[u.key], u)
@@ -97,7 +98,7 @@ func (u *upstreamWatch) createdLocked(r *response, start int64) {
 	}
 	u.mergeLocked()
 	u.endIfUnusedLocked()
-	if u.opened && !u.live {
+	if u.opened && m.key.history {
 		ws.catchingUp[u] = true
 		ws.scheduleRetryLocked()
 	}
@@ -105,20 +106,15 @@ func (u *upstreamWatch) createdLocked(r *response, start int64) {
 
 // rejectedLocked handles the rejection of a create request. If the member has no room for the
 // watch, its stream stops growing, and the watch tries other streams, which may reach other members.
-//
-// A member has more room for a watch with a start revision, which may come from a failed member. But it
-// ends the whole stream if that room is exhausted too, so such attempts use separate streams.
+// It uses history streams if it can, because a member has more room for watches with a start revision.
 func (u *upstreamWatch) rejectedLocked(r *response) {
 	m := u.stream
 	if r.exhausted() {
-		m.capacity = len(m.watches) - 1
+		m.full = true
 		u.rejections++
-		key := m.key
-		key.resuming = u.next > 0
-		if key != m.key || u.rejections < m.set.endpoints.healthy() {
-			delete(m.watches, u)
-			m.endIfUnusedLocked()
-			u.placeLocked(m.set, key)
+		history := u.next > 0
+		if history != m.key.history || u.rejections < m.set.endpoints.healthy() {
+			u.placeLocked(m.set, history)
 			return
 		}
 	}
@@ -137,6 +133,11 @@ func (u *upstreamWatch) closeLocked() {
 	u.stream.cancelLocked(u.id)
 	removeFrom(u.stream.set.shared, u.key, u)
 	delete(u.stream.set.catchingUp, u)
+	u.stream.full = false
+	if u.standby != nil {
+		u.stream.set.detachLocked(u.standby)
+		u.standby = nil
+	}
 }
 
 // endIfUnusedLocked ends the watch if it has no subscriptions. It may be called more than once.
@@ -182,7 +183,7 @@ func (u *upstreamWatch) canceledLocked(r *response) {
 		case r.compact == 0 || s.next < r.compact:
 			s.subscriber.rejected(r)
 		case s.subscriber.lost(nil):
-			u.stream.set.attachLocked(s, s.next, false)
+			u.stream.set.attachLocked(s, s.next)
 		}
 	}
 	u.endIfUnusedLocked()
@@ -192,14 +193,7 @@ func (u *upstreamWatch) canceledLocked(r *response) {
 func (u *upstreamWatch) progressedLocked(r *response) {
 	u.next = max(u.next, r.revision+1)
 	u.lastProgress = r
-	u.caughtUpLocked()
-}
-
-func (u *upstreamWatch) caughtUpLocked() {
-	if !u.live {
-		u.live = true
-		delete(u.stream.set.catchingUp, u)
-	}
+	u.live = true
 }
 
 // deliverLocked delivers a complete response, with all of its fragments, to the subscribers.
@@ -209,7 +203,7 @@ func (u *upstreamWatch) deliverLocked() {
 	first := fragments[0].first
 	last := fragments[len(fragments)-1].last
 	if last >= fragments[len(fragments)-1].revision {
-		u.caughtUpLocked()
+		u.live = true
 	}
 	passed := 0
 	for s := range u.subscriptions {
