@@ -282,9 +282,12 @@ func (w *fakeStream) isSynced(one *fakeWatch) bool { return !one.late && one.sta
 func (w *fakeStream) deliver() error {
 	_, w.newest, w.changed = w.member.history.from(1<<40, "")
 	for _, one := range w.watches {
+		if one.late { // Reading its growing history in every round would starve the stream's requests.
+			continue
+		}
 		events, _, _ := w.member.history.from(one.next, one.key)
 		events = slices.DeleteFunc(events, func(e *mvccpb.Event) bool { return e.Kv.ModRevision > w.newest })
-		if one.late || len(events) == 0 {
+		if len(events) == 0 {
 			continue
 		}
 		one.next = events[len(events)-1].Kv.ModRevision + 1
