@@ -109,7 +109,10 @@ func newClientConfig(spec *clientv3.ConfigSpec, log *zap.Logger) (*clientv3.Conf
 			pair, err := pemfile.ReadKeyPair(files.Cert, files.Key)
 			return &pair, err
 		}
-		if _, err := cfg.TLS.GetClientCertificate(nil); err != nil {
+		_, err := cfg.TLS.GetClientCertificate(nil)
+		if cause := errors.Unwrap(err); cause != nil && strings.HasPrefix(cause.Error(), "tls: ") {
+			return nil, cause // etcdctl's message, without the paths
+		} else if err != nil {
 			return nil, err
 		}
 	}
