@@ -47,12 +47,9 @@ func (l *leases) observeElsewhere(ctx context.Context, id lease.ID) (first lease
 	return first
 }
 
-// ObserveLease returns this member's observation of a lease, or the zero value if it does not have the lease.
+// ObserveLease returns this member's observation of a lease. Its TTL is 0 if the member does not have the lease.
 func (s *Server) ObserveLease(id lease.ID) lease.Observation {
 	v := s.member.View()
-	found, isKnown := v.Leases.Lease(id)
-	if !isKnown {
-		return lease.Observation{}
-	}
+	found, _ := v.Leases.Lease(id)
 	return lease.Observation{Term: v.Term, Index: v.Applied, TTL: found.TTL}
 }

@@ -1,12 +1,13 @@
 package proxy
 
 import (
-	"container/list"
+	"cmp"
 	"context"
 	"errors"
 	"io"
 	"slices"
 	"sync"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
@@ -47,7 +48,7 @@ type renewalStream struct {
 
 	mu     sync.Mutex
 	leases map[int64]*renewal
-	queue  list.List     // IDs of the leases whose renewal is ready to be sent
+	queue  []int64       // leases whose renewal is ready to be sent
 	wake   chan struct{} // capacity 1; signals that queue has grown
 }
 
@@ -55,15 +56,14 @@ type renewalStream struct {
 type renewal struct {
 	sent, next []*renewalClient // clients waiting for the renewal in flight, and for the next one
 	tries      int
-	queued     *list.Element // the place in the queue; valid while sent is empty
 }
 
 // renewalClient is one client's LeaseKeepAlive stream.
 type renewalClient struct {
+	call      context.Context                 // done when the client has left
 	responses chan *pb.LeaseKeepAliveResponse // capacity maxRenewals
 	slots     chan struct{}                   // a semaphore with one element per outstanding renewal
 	failed    chan error                      // capacity 1
-	unsent    map[int64]bool                  // the leases whose next renewal it waits for; guarded by renewalStream.mu
 }
 
 func (r *renewalClient) fail(err error) {
@@ -119,14 +119,13 @@ func (rs *renewals) serve(in rpc.Stream) error {
 	s := rs.acquire(identityOf(in.Context()))
 	defer rs.release(s)
 	r := &renewalClient{
+		call:      in.Context(),
 		responses: make(chan *pb.LeaseKeepAliveResponse, maxRenewals),
 		slots:     make(chan struct{}, maxRenewals),
 		failed:    make(chan error, 1),
-		unsent:    map[int64]bool{},
 	}
 	ended := make(chan error, 1)
 	go func() { ended <- s.read(in, r) }() // exits when the call ends
-	defer s.withdraw(r)
 	done := false
 	for {
 		select {
@@ -148,6 +147,8 @@ func (rs *renewals) serve(in rpc.Stream) error {
 			if len(r.slots) == 0 {
 				return nil
 			}
+		case <-in.Context().Done():
+			return in.Context().Err()
 		case <-rs.stopping:
 			return errStopping
 		}
@@ -182,32 +183,13 @@ func (s *renewalStream) renew(lease int64, client *renewalClient) {
 		s.leases[lease] = r
 	}
 	r.next = append(r.next, client)
-	client.unsent[lease] = true
 	if len(r.sent) == 0 && len(r.next) == 1 {
 		s.queueLocked(lease)
 	}
 }
 
-// withdraw drops a departed client's unsent renewals, which would otherwise pile up while no member is
-// reachable.
-func (s *renewalStream) withdraw(client *renewalClient) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for lease := range client.unsent {
-		r := s.leases[lease]
-		if r == nil { // The renewal has failed.
-			continue
-		}
-		r.next = slices.DeleteFunc(r.next, func(other *renewalClient) bool { return other == client })
-		if len(r.sent)+len(r.next) == 0 {
-			delete(s.leases, lease)
-			s.queue.Remove(r.queued)
-		}
-	}
-}
-
 func (s *renewalStream) queueLocked(lease int64) {
-	s.leases[lease].queued = s.queue.PushBack(lease)
+	s.queue = append(s.queue, lease)
 	select {
 	case s.wake <- struct{}{}:
 	default:
@@ -234,9 +216,12 @@ func (s *renewalStream) run(ctx context.Context) {
 func (s *renewalStream) exchange(ctx context.Context) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
+	impatient := time.AfterFunc(s.endpoints.checkInterval, func() { cancel(errUnhealthy) })
 	out, e, err := s.endpoints.openStream(ctx, rpc.LeaseKeepAlive)
+	impatient.Stop()
 	if err != nil {
-		return err
+		s.dequeue() // Otherwise, departed clients would pile up while no member is reachable.
+		return cmp.Or(context.Cause(ctx), err)
 	}
 	received := make(chan error, 1)
 	var running sync.WaitGroup
@@ -273,20 +258,21 @@ func (s *renewalStream) exchange(ctx context.Context) error {
 	}
 }
 
-// dequeue returns the leases to renew, and marks their waiting clients as in flight.
+// dequeue returns the leases to renew, and marks their waiting clients as in flight. It forgets clients that have left.
 func (s *renewalStream) dequeue() (leases []int64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for s.queue.Len() > 0 {
-		lease := s.queue.Remove(s.queue.Front()).(int64)
-		leases = append(leases, lease)
+	for _, lease := range s.queue {
 		r := s.leases[lease]
-		for _, client := range r.next {
-			delete(client.unsent, lease)
-		}
-		r.sent = append(r.sent, r.next...)
+		r.sent = slices.DeleteFunc(append(r.sent, r.next...), func(c *renewalClient) bool { return c.call.Err() != nil })
 		r.next = nil
+		if len(r.sent) == 0 {
+			delete(s.leases, lease)
+			continue
+		}
+		leases = append(leases, lease)
 	}
+	s.queue = nil
 	return leases
 }
 
@@ -328,7 +314,7 @@ func (s *renewalStream) deliver(resp *pb.LeaseKeepAliveResponse) {
 func (s *renewalStream) retry(err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.queue.Init()
+	s.queue = nil
 	for lease, r := range s.leases {
 		if !errors.Is(err, errUnhealthy) { // During an election, the members become unhealthy one after another.
 			r.tries++

@@ -112,26 +112,30 @@ func TestWaitingCallsAreLimitedByTheMemoryForOpenRequests(t *testing.T) {
 }
 
 func TestWaitingRenewalsAreDroppedWithTheirClient(t *testing.T) {
-	p, conn := startWithoutMembers(t, Options{})
-	renew := func(ctx context.Context, lease int64) {
+	p, conn := startWithoutMembers(t, Options{CheckInterval: 20 * time.Millisecond})
+	renew := func(ctx context.Context, lease int64) pb.Lease_LeaseKeepAliveClient {
 		s := testkit.Value(pb.NewLeaseClient(conn).LeaseKeepAlive(ctx))(t)
 		testkit.Must(t, s.Send(&pb.LeaseKeepAliveRequest{ID: lease}))
+		return s
 	}
 	awaitWaiting := func(n int) {
 		t.Helper()
 		testkit.Eventually(t, "the expected renewals wait", func() bool {
 			s := p.renewals.acquire("")
 			defer p.renewals.release(s)
+			p.renewals.mu.Lock()
+			defer p.renewals.mu.Unlock()
 			s.mu.Lock()
 			defer s.mu.Unlock()
-			return len(s.leases) == n && s.queue.Len() == n
+			return len(s.leases) == n && s.users == n+1
 		})
 	}
 	ctx, leave := context.WithCancel(t.Context())
 	defer leave()
 	renew(t.Context(), 1)
 	renew(ctx, 2)
-	awaitWaiting(2)
+	testkit.Must(t, renew(ctx, 3).CloseSend()) // as the JSON gateway does
+	awaitWaiting(3)
 	leave()
 	awaitWaiting(1)
 }

@@ -33,6 +33,8 @@ const (
 	minRefusals = 3
 	// The backoff between attempts to move a stream to another member.
 	watchBackoff, maxWatchBackoff = 50 * time.Millisecond, 2 * time.Second
+	// refusalBackoff is the shortest pause after a refusal, so that a brief overload cancels no watch.
+	refusalBackoff = time.Second
 	// noLeaderTimeout is how long an established watch may be without a member before a caller that
 	// requires a leader gets errNoLeader. Members wait equally long for a leader, because
 	// recreating watches is expensive for clients.
@@ -158,11 +160,11 @@ func (m *memberStream) run(ctx context.Context) {
 		}
 		if isRefusal(err) {
 			m.refused(err, max(minRefusals, healthy))
-		}
-		m.lost(nil)
-		if responded {
+			wait = max(wait, refusalBackoff)
+		} else if responded {
 			wait = watchBackoff
 		}
+		m.lost(nil)
 		m.set.log.Debug("moving a watch stream to another member", "error", err)
 		_ = clock.Sleep(ctx, wait)
 		wait = min(2*wait, maxWatchBackoff)

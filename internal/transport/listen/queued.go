@@ -26,18 +26,7 @@ var errAbandoned = errors.New("the client closed the connection before the serve
 // accept.
 func Queued(conn net.Conn) bool {
 	c := connOf(conn)
-	return c.isQueued() && c.secured == nil
-}
-
-func (c *conn) markQueued() {
-	if s, ok := c.Conn.(*socket); ok {
-		s.queued = true
-	}
-}
-
-func (c *conn) isQueued() bool {
-	s, ok := c.Conn.(*socket)
-	return ok && s.queued
+	return c.queued && c.secured == nil
 }
 
 // queuedBody is the body of an HTTP/1 request on a queued connection. A read fails if the client has
