@@ -34,10 +34,8 @@ type Member interface {
 	Current() bool
 	View() *state.View
 	Status() replica.Status
-	// Renew renews a lease and returns its TTL in seconds.
-	Renew(ctx context.Context, id lease.ID) (ttl int64, err error)
-	// RenewObserved is like Renew, but does not wait for a grant that another member has applied.
-	RenewObserved(ctx context.Context, id lease.ID, seen lease.Observation) (ttl int64, err error)
+	// Renew renews a lease and returns its TTL in seconds. It does not wait for a grant that another member has seen.
+	Renew(ctx context.Context, id lease.ID, seen lease.Observation) (ttl int64, err error)
 	// RenewNow renews the leases in order until one would require waiting. It returns the number
 	// that it has renewed.
 	RenewNow(ctx context.Context, ids []lease.ID, ttls []int64) (n int, err error)

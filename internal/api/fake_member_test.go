@@ -191,11 +191,7 @@ func (m *fakeMember) Status() replica.Status {
 	return replica.Status{Member: fakeMemberID, Leader: m.leader.Load(), Term: v.Term, State: raft.StateLeader, Commit: v.Applied + m.lag.Load(), Applied: v.Applied}
 }
 
-func (m *fakeMember) RenewObserved(ctx context.Context, id lease.ID, _ lease.Observation) (int64, error) {
-	return m.Renew(ctx, id)
-}
-
-func (m *fakeMember) Renew(_ context.Context, id lease.ID) (int64, error) {
+func (m *fakeMember) Renew(_ context.Context, id lease.ID, _ lease.Observation) (int64, error) {
 	if m.leader.Load() != fakeMemberID {
 		return 0, replica.ErrNotLeader
 	}
@@ -208,7 +204,7 @@ func (m *fakeMember) Renew(_ context.Context, id lease.ID) (int64, error) {
 
 func (m *fakeMember) RenewNow(ctx context.Context, ids []lease.ID, ttls []int64) (n int, err error) {
 	for ; n < len(ids) && err == nil; n++ {
-		if ttls[n], err = m.Renew(ctx, ids[n]); err != nil {
+		if ttls[n], err = m.Renew(ctx, ids[n], lease.Observation{}); err != nil {
 			return n, nil
 		}
 	}

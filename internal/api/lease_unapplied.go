@@ -15,15 +15,15 @@ import (
 // promptly, the leader therefore asks the other members for it.
 func (l *leases) renewAsLeader(ctx context.Context, id lease.ID) (ttl int64, err error) {
 	if _, isKnown := l.member.View().Leases.Lease(id); isKnown {
-		return l.member.Renew(ctx, id)
+		return l.member.Renew(ctx, id, lease.Observation{})
 	}
 	prompt, cancel := context.WithTimeout(ctx, l.o.Election/4)
 	defer cancel()
-	ttl, err = l.member.Renew(prompt, id)
+	ttl, err = l.member.Renew(prompt, id, lease.Observation{})
 	if !errors.Is(err, context.DeadlineExceeded) || ctx.Err() != nil {
 		return ttl, err
 	}
-	return l.member.RenewObserved(ctx, id, l.observeElsewhere(ctx, id))
+	return l.member.Renew(ctx, id, l.observeElsewhere(ctx, id))
 }
 
 // observeElsewhere returns the observation of the first other member that has the lease, or the zero value.

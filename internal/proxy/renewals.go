@@ -66,13 +66,6 @@ type renewalClient struct {
 	failed    chan error                      // capacity 1
 }
 
-func (r *renewalClient) fail(err error) {
-	select {
-	case r.failed <- err:
-	default:
-	}
-}
-
 // acquire returns the stream for an identity. The caller must release it.
 func (rs *renewals) acquire(id identity) *renewalStream {
 	rs.mu.Lock()
@@ -324,7 +317,10 @@ func (s *renewalStream) retry(err error) {
 			continue
 		}
 		for _, client := range append(r.sent, r.next...) {
-			client.fail(err)
+			select {
+			case client.failed <- err:
+			default:
+			}
 		}
 		delete(s.leases, lease)
 	}

@@ -149,7 +149,7 @@ func TestThreeMembersAgree(t *testing.T) {
 				}
 			}
 		}
-		if _, err := other.Renew(t.Context(), 1); !errors.Is(err, ErrNotLeader) {
+		if _, err := other.Renew(t.Context(), 1, lease.Observation{}); !errors.Is(err, ErrNotLeader) {
 			t.Errorf("renew on a follower: %v", err)
 		}
 		if err := other.Transfer(t.Context(), 1); !errors.Is(err, ErrNotLeader) {
@@ -221,11 +221,11 @@ func TestLeaseSurvivesLeaderChange(t *testing.T) {
 		leader, other := leaderOf(t, members)
 		leader.grant(7, 100)
 		testkit.Must(t, leader.Transfer(t.Context(), member.ID(other.Status().Member)))
-		if _, err := other.Renew(t.Context(), 7); err != nil {
+		if _, err := other.Renew(t.Context(), 7, lease.Observation{}); err != nil {
 			t.Errorf("renew by the new leader: %v", err)
 		}
 		testkit.Eventually(t, "the old leader rejects the renewal", func() bool {
-			_, err := leader.Renew(t.Context(), 7)
+			_, err := leader.Renew(t.Context(), 7, lease.Observation{})
 			return errors.Is(err, ErrNotLeader)
 		})
 		if _, err := other.Remaining(t.Context(), 8); !errors.Is(err, lease.ErrNotFound) {

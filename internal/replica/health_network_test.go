@@ -14,6 +14,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
+	"kvd/internal/state/lease"
 	"kvd/internal/state/member"
 	"kvd/internal/state/mvcc"
 	"kvd/internal/storage/store"
@@ -222,7 +223,7 @@ func TestNewLeaseIsRenewedAtLeaderThatAppliesLate(t *testing.T) {
 		if _, applied := leader.View().Leases.Lease(7); applied {
 			t.Fatal("the leader has applied the grant already")
 		}
-		if ttl := testkit.Value(leader.Renew(t.Context(), 7))(t); ttl != 60 {
+		if ttl := testkit.Value(leader.Renew(t.Context(), 7, lease.Observation{}))(t); ttl != 60 {
 			t.Errorf("the TTL is %d", ttl)
 		}
 	})

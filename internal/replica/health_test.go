@@ -201,7 +201,7 @@ func TestRenewedLeaseSurvivesAStallOfSharedStorage(t *testing.T) {
 			time.AfterFunc(stall, func() { c.wal[i].Store(false) })
 		}
 		for end := time.Now().Add(stall + time.Second); time.Now().Before(end); time.Sleep(time.Second) {
-			if _, err := leader.Renew(t.Context(), 7); errors.Is(err, lease.ErrNotFound) {
+			if _, err := leader.Renew(t.Context(), 7, lease.Observation{}); errors.Is(err, lease.ErrNotFound) {
 				t.Fatal("the lease expired while its renewal waited")
 			}
 		}
@@ -216,7 +216,7 @@ func renewDuring(t *testing.T, period time.Duration, leader *runningMember, id l
 	t.Helper()
 	for began := time.Now(); time.Since(began) < period; time.Sleep(time.Second) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-		_, err := leader.Renew(ctx, id)
+		_, err := leader.Renew(ctx, id, lease.Observation{})
 		cancel()
 		if err != nil {
 			t.Fatalf("the renewal after %s: %v", time.Since(began), err)
@@ -526,7 +526,7 @@ func TestPausedLeaderConfirmsLeadershipBeforeRenewing(t *testing.T) {
 		var renewed atomic.Bool
 		done := make(chan error, 1)
 		go func() {
-			_, err := leader.Renew(t.Context(), lease.ID(7))
+			_, err := leader.Renew(t.Context(), lease.ID(7), lease.Observation{})
 			renewed.Store(err == nil)
 			done <- err
 		}()
@@ -557,7 +557,7 @@ func TestPausedLeaderResumesRenewalsIfStillLeader(t *testing.T) {
 		leader, _ := leaderOf(t, members)
 		leader.grant(7, 100)
 		leader.pause(leader.options.Election * 6 / 10)
-		if ttl, err := leader.Renew(t.Context(), lease.ID(7)); err != nil || ttl != 100 {
+		if ttl, err := leader.Renew(t.Context(), lease.ID(7), lease.Observation{}); err != nil || ttl != 100 {
 			t.Errorf("renew: %d, %v", ttl, err)
 		}
 	})
@@ -773,7 +773,7 @@ func TestALeaderRenewsALeaseThatOnlyItsFollowersHaveApplied(t *testing.T) {
 		renew := func(seen lease.Observation) (int64, error) {
 			ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
 			defer cancel()
-			return leader.RenewObserved(ctx, 7, seen)
+			return leader.Renew(ctx, 7, seen)
 		}
 		for name, seen := range map[string]lease.Observation{
 			"no observation":      {},

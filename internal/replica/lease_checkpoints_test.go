@@ -61,9 +61,9 @@ func TestRenewalClearsCheckpoint(t *testing.T) {
 		}
 		before := r.Status().Applied
 		for range 3 { // Concurrent renewals wait for the same entry.
-			go r.Renew(context.Background(), 7) // Only the last result is checked.
+			go r.Renew(context.Background(), 7, lease.Observation{}) // Only the last result is checked.
 		}
-		ttl, err := r.Renew(t.Context(), 7)
+		ttl, err := r.Renew(t.Context(), 7, lease.Observation{})
 		if testkit.Must(t, err); ttl != 3600 {
 			t.Errorf("TTL %d", ttl)
 		}
@@ -74,7 +74,7 @@ func TestRenewalClearsCheckpoint(t *testing.T) {
 		if testkit.Must(t, err); left < time.Hour-time.Second {
 			t.Errorf("%v left, want an hour", left)
 		}
-		if _, err := r.Renew(t.Context(), 7); err != nil { // There is no checkpoint to clear.
+		if _, err := r.Renew(t.Context(), 7, lease.Observation{}); err != nil { // There is no checkpoint to clear.
 			t.Error(err)
 		}
 		if n := r.Status().Applied - before; n != 1 {
@@ -89,7 +89,7 @@ func TestRenewalClearsCheckpointInFlight(t *testing.T) {
 	h.options.LeaseCheckpoints = true
 	inFakeTime(t, h, func(t *testing.T, r *runningMember) {
 		r.grant(7, 3600)
-		_, err := r.Renew(t.Context(), 7)
+		_, err := r.Renew(t.Context(), 7, lease.Observation{})
 		testkit.Must(t, err)
 		late := &pb.LeaseCheckpointRequest{Checkpoints: []*pb.LeaseCheckpoint{{ID: 7, Remaining_TTL: 100}}}
 		_, err = r.Propose(t.Context(), &state.Request{LeaseCheckpoint: late}, nil)
@@ -116,13 +116,13 @@ func TestCheckpointInFlightDoesNotShortenRenewal(t *testing.T) {
 		c, leader, follower := startBeforeCheckpoint(t, time.Second)
 		c.wal[leader.deps.Member].Store(true)
 		testkit.Eventually(t, "the checkpoint is committed", func() bool { return len(follower.View().Leases.Checkpointed()) > 0 })
-		ttl, err := leader.Renew(t.Context(), 7)
+		ttl, err := leader.Renew(t.Context(), 7, lease.Observation{})
 		for i := 0; i < 5 && errors.Is(err, ErrTimeoutApply); i++ { // Split votes can outlast a request.
-			ttl, err = leader.Renew(t.Context(), 7)
+			ttl, err = leader.Renew(t.Context(), 7, lease.Observation{})
 		}
 		if errors.Is(err, ErrNotLeader) {
 			next, _ := leaderOf(t, c.members)
-			ttl, err = next.Renew(t.Context(), 7)
+			ttl, err = next.Renew(t.Context(), 7, lease.Observation{})
 		}
 		testkit.Must(t, err)
 		time.Sleep(time.Minute)
@@ -166,7 +166,7 @@ func TestRenewalClearsCheckpointWhenCheckpointsAreDisabled(t *testing.T) {
 		h.options.LeaseCheckpoints = false
 		r = h.start(t)
 		testkit.Must(t, r.Barrier(t.Context()))
-		ttl := testkit.Value(r.Renew(t.Context(), 7))(t)
+		ttl := testkit.Value(r.Renew(t.Context(), 7, lease.Observation{}))(t)
 		left, err := r.Remaining(t.Context(), 7)
 		if testkit.Must(t, err); ttl != 3600 || left < time.Hour-time.Second {
 			t.Errorf("renewed for %d s, and %v are left", ttl, left)
@@ -202,7 +202,7 @@ func TestShortLeasesHaveNoCheckpoints(t *testing.T) {
 		before := r.Status().Applied
 		for range 8 {
 			time.Sleep(4 * time.Minute)
-			_, err := r.Renew(t.Context(), 7)
+			_, err := r.Renew(t.Context(), 7, lease.Observation{})
 			testkit.Must(t, err)
 		}
 		if n := r.Status().Applied - before; n != 0 {

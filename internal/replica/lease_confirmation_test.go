@@ -39,7 +39,7 @@ func TestNoLeaseExpiresEarlyWhicheverLeaderRenewedIt(t *testing.T) {
 				}
 				m := members[random.IntN(len(members))]
 				began := time.Now()
-				if got, err := m.Renew(t.Context(), lease.ID(7)); err == nil && got > 0 {
+				if got, err := m.Renew(t.Context(), lease.ID(7), lease.Observation{}); err == nil && got > 0 {
 					until = began.Add(ttl)
 				}
 			}
@@ -70,13 +70,13 @@ func TestRenewalsByPartitionedLeaderAreHonored(t *testing.T) {
 		old, _ := leaderOf(t, members)
 		rest := others(members, old)
 		old.grant(7, int64(ttl/time.Second))
-		testkit.Value(old.Renew(t.Context(), 7))(t)
+		testkit.Value(old.Renew(t.Context(), 7, lease.Observation{}))(t)
 		synctest.Wait()
 		board.isolate(old.deps.Member, true)
 		for _, m := range rest {
 			m.Refused(member.ID(old.deps.Member))
 		}
-		renewed := func(r *runningMember) bool { _, err := r.Renew(t.Context(), 7); return err == nil }
+		renewed := func(r *runningMember) bool { _, err := r.Renew(t.Context(), 7, lease.Observation{}); return err == nil }
 		for !renewed(rest[0]) && !renewed(rest[1]) {
 			time.Sleep(10 * time.Millisecond)
 		}
@@ -120,7 +120,7 @@ func TestLeaderPausedTwiceRenewsNoLease(t *testing.T) {
 		}
 		paused.Wait()
 		synctest.Wait()
-		if ttl, err := leader.Renew(t.Context(), 7); err == nil {
+		if ttl, err := leader.Renew(t.Context(), 7, lease.Observation{}); err == nil {
 			t.Errorf("the deposed leader promised %d s", ttl)
 		}
 	})
@@ -173,7 +173,7 @@ func TestLateAcknowledgmentsShortenPromisedTTL(t *testing.T) {
 		var ttl int64
 		for range 30 {
 			time.Sleep(time.Second)
-			ttl = testkit.Value(leader.Renew(t.Context(), 7))(t)
+			ttl = testkit.Value(leader.Renew(t.Context(), 7, lease.Observation{}))(t)
 		}
 		if ttl != 8 { // The heartbeat is over 2.5 s old, and the next leader adds at least 1 s.
 			t.Errorf("it promised %d s", ttl)
@@ -186,7 +186,7 @@ func TestDeposedLeaderDoesNotReportSuccessorsLeaseAsMissing(t *testing.T) {
 		board, _, members := startCluster(t, 3, defaultTimeouts)
 		old, _ := leaderOf(t, members)
 		old.grant(1, 100)
-		testkit.Value(old.Renew(t.Context(), 1))(t)
+		testkit.Value(old.Renew(t.Context(), 1, lease.Observation{}))(t)
 		synctest.Wait()
 		board.isolate(old.deps.Member, true)
 		rest := others(members, old)
@@ -195,7 +195,7 @@ func TestDeposedLeaderDoesNotReportSuccessorsLeaseAsMissing(t *testing.T) {
 		}
 		time.Sleep(300 * time.Millisecond)
 		rest[0].grant(7, 100)
-		if _, err := old.Renew(t.Context(), 7); !errors.Is(err, ErrNotLeader) {
+		if _, err := old.Renew(t.Context(), 7, lease.Observation{}); !errors.Is(err, ErrNotLeader) {
 			t.Errorf("the renewal returned %v", err)
 		}
 	})
@@ -213,7 +213,7 @@ func TestRenewalFailsImmediatelyIfLeaderIsReplacedBeforeServing(t *testing.T) {
 		testkit.Must(t, first.Transfer(t.Context(), member.ID(second.deps.Member)))
 		time.AfterFunc(500*time.Millisecond, func() { second.Transfer(t.Context(), member.ID(first.deps.Member)) })
 		began := time.Now()
-		if _, err := second.Renew(t.Context(), 7); !errors.Is(err, ErrNotLeader) || time.Since(began) > time.Second {
+		if _, err := second.Renew(t.Context(), 7, lease.Observation{}); !errors.Is(err, ErrNotLeader) || time.Since(began) > time.Second {
 			t.Errorf("the renewal returned %v after %v", err, time.Since(began))
 		}
 	})
@@ -228,7 +228,7 @@ func TestWaitingRenewalStartsAConfirmationAtOnce(t *testing.T) {
 		for range 5 {
 			time.Sleep(3 * time.Millisecond)
 			began := time.Now()
-			if _, err := leader.Renew(t.Context(), 8); !errors.Is(err, lease.ErrNotFound) || time.Since(began) > 0 {
+			if _, err := leader.Renew(t.Context(), 8, lease.Observation{}); !errors.Is(err, lease.ErrNotFound) || time.Since(began) > 0 {
 				t.Errorf("got %v after %v, want ErrNotFound without a wait for a tick", err, time.Since(began))
 			}
 		}

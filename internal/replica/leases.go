@@ -18,12 +18,9 @@ import (
 // If the lease has expired but is not yet revoked, Renew waits for the revocation and returns
 // lease.ErrNotFound, as for an unknown lease. If the revocation does not happen in time, for
 // example because an alarm blocks it, Renew returns ErrTimeout.
-func (r *Replica) Renew(ctx context.Context, id lease.ID) (ttl int64, err error) {
-	return r.RenewObserved(ctx, id, lease.Observation{})
-}
-
-// RenewObserved is like Renew, but does not wait for the applier if another member has already applied the grant.
-func (r *Replica) RenewObserved(ctx context.Context, id lease.ID, seen lease.Observation) (ttl int64, err error) {
+//
+// Renew does not wait for the applier if seen shows that another member has already applied the grant.
+func (r *Replica) Renew(ctx context.Context, id lease.ID, seen lease.Observation) (ttl int64, err error) {
 	return callLoop(ctx, r, func(l *loop, reply reply[int64]) { l.leases.renew(id, seen, reply) })
 }
 

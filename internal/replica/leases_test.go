@@ -64,7 +64,7 @@ func TestLeaseExpiryDeletesKeys(t *testing.T) {
 		if _, ok := r.get("b"); !ok {
 			t.Error("a key without lease went with it")
 		}
-		if _, err := r.Renew(t.Context(), 7); !errors.Is(err, lease.ErrNotFound) {
+		if _, err := r.Renew(t.Context(), 7, lease.Observation{}); !errors.Is(err, lease.ErrNotFound) {
 			t.Errorf("renew: %v", err)
 		}
 	})
@@ -81,7 +81,7 @@ func TestRenewalExtendsLease(t *testing.T) {
 			if left <= 0 || left > 2*time.Second {
 				t.Errorf("%v left, want about 1 s", left)
 			}
-			ttl := testkit.Value(r.Renew(t.Context(), 7))(t)
+			ttl := testkit.Value(r.Renew(t.Context(), 7, lease.Observation{}))(t)
 			if ttl != 10 {
 				t.Errorf("TTL %d", ttl)
 			}
@@ -109,7 +109,7 @@ func TestRenewalOfExpiredLeaseWaitsForRevocation(t *testing.T) {
 				time.Sleep(130 * time.Millisecond)
 				continue
 			}
-			if _, err := r.Renew(t.Context(), id); !errors.Is(err, lease.ErrNotFound) {
+			if _, err := r.Renew(t.Context(), id, lease.Observation{}); !errors.Is(err, lease.ErrNotFound) {
 				t.Errorf("renew: %v", err)
 			}
 			if _, ok := r.get("a"); ok {
@@ -146,7 +146,7 @@ func TestLeasesAreListedInExpiryOrder(t *testing.T) {
 			}
 		}
 		time.Sleep(5 * time.Second)
-		_, err := r.Renew(t.Context(), 2)
+		_, err := r.Renew(t.Context(), 2, lease.Observation{})
 		testkit.Must(t, err)
 		ids := testkit.Value(r.Leases(t.Context()))(t)
 		if !slices.Equal(ids, []lease.ID{4, 2, 3, 1}) {
@@ -220,7 +220,7 @@ func TestManyLeasesExpireAtBoundedRate(t *testing.T) {
 func TestUnknownLeaseIsNotFound(t *testing.T) {
 	r := newTestMember(t).start(t)
 	testkit.Must(t, r.Barrier(t.Context()))
-	if _, err := r.Renew(t.Context(), 99); !errors.Is(err, lease.ErrNotFound) {
+	if _, err := r.Renew(t.Context(), 99, lease.Observation{}); !errors.Is(err, lease.ErrNotFound) {
 		t.Errorf("renew: %v", err)
 	}
 	if _, err := r.Remaining(t.Context(), 99); !errors.Is(err, lease.ErrNotFound) {
@@ -315,14 +315,14 @@ func TestRenewalsTimeOutWhileAlarmBlocksRevocation(t *testing.T) {
 		time.Sleep(20 * time.Second)
 		for range 100 {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
-			if _, err := r.Renew(ctx, 7); !errors.Is(err, context.DeadlineExceeded) {
+			if _, err := r.Renew(ctx, 7, lease.Observation{}); !errors.Is(err, context.DeadlineExceeded) {
 				t.Errorf("renewed, or rejected: %v", err)
 			}
 			cancel()
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
-		if _, err := r.Renew(ctx, 7); !errors.Is(err, ErrTimeout) {
+		if _, err := r.Renew(ctx, 7, lease.Observation{}); !errors.Is(err, ErrTimeout) {
 			t.Errorf("a waiting renewal returned %v", err)
 		}
 		kept := testkit.Value(callLoop(t.Context(), r.Replica, func(l *loop, answer reply[int]) { answer(len(l.leases.awaitingRevoke), nil) }))(t)
@@ -343,7 +343,7 @@ func TestRenewalsByRemovedLeaderAreHonored(t *testing.T) {
 		old, last := leaderOf(t, members)
 		id := member.ID(old.deps.Member)
 		old.grant(7, int64(ttl/time.Second))
-		testkit.Value(old.Renew(t.Context(), 7))(t)
+		testkit.Value(old.Renew(t.Context(), 7, lease.Observation{}))(t)
 		testkit.Must(t, old.Flush(t.Context()))
 		disk := blockFlusher(old)
 		old.mustPut("fills the flusher", "v")
@@ -356,7 +356,7 @@ func TestRenewalsByRemovedLeaderAreHonored(t *testing.T) {
 		var until time.Time
 		for {
 			began := time.Now()
-			if _, err := old.Renew(t.Context(), 7); err != nil {
+			if _, err := old.Renew(t.Context(), 7, lease.Observation{}); err != nil {
 				break
 			}
 			until = began.Add(ttl)
@@ -401,7 +401,7 @@ func TestRenewNowRenewsNothingAfterAPause(t *testing.T) {
 		_, _, members := startCluster(t, 3)
 		leader, _ := leaderOf(t, members)
 		leader.grant(7, 100)
-		testkit.Value(leader.Renew(t.Context(), 7))(t)
+		testkit.Value(leader.Renew(t.Context(), 7, lease.Observation{}))(t)
 		synctest.Wait()
 		rounds := leader.inbox.rounds
 		testkit.Eventually(t, "the loop is free", rounds.tryAcquire)

@@ -18,6 +18,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/state"
+	"kvd/internal/state/lease"
 	"kvd/internal/state/member"
 	"kvd/internal/state/mvcc"
 	"kvd/internal/storage/store"
@@ -330,7 +331,7 @@ func TestStoppedReplicaRejectsRequests(t *testing.T) {
 	if _, err := r.put("k", "v"); !errors.Is(err, ErrStopped) {
 		t.Errorf("put: %v", err)
 	}
-	if _, err := r.Renew(t.Context(), 1); !errors.Is(err, ErrStopped) {
+	if _, err := r.Renew(t.Context(), 1, lease.Observation{}); !errors.Is(err, ErrStopped) {
 		t.Errorf("renew: %v", err)
 	}
 	if err := r.Flush(t.Context()); !errors.Is(err, ErrStopped) {
