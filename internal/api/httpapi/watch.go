@@ -3,7 +3,7 @@ package httpapi
 import (
 	"context"
 	"io"
-	"sync"
+	"sync/atomic"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
@@ -19,26 +19,21 @@ type endingWatch struct {
 	grpc.ClientStream
 	interrupt context.CancelFunc // makes a pending RecvMsg return
 
-	mu                  sync.Mutex
-	requested, canceled int  // watchers; canceled counts only the server's decisions
-	isClosed            bool // the client sends no more requests
-	wasRevoked          bool
+	requested, canceled atomic.Int64 // watchers; canceled counts only the server's decisions
+	isClosed            atomic.Bool  // the client sends no more requests
+	wasRevoked          atomic.Bool
 }
 
 func (w *endingWatch) SendMsg(m any) error {
 	if m.(*pb.WatchRequest).GetCreateRequest() != nil {
-		w.mu.Lock()
-		w.requested++
-		w.mu.Unlock()
+		w.requested.Add(1)
 	}
 	return w.ClientStream.SendMsg(m)
 }
 
 func (w *endingWatch) CloseSend() error {
 	err := w.ClientStream.CloseSend()
-	w.mu.Lock()
-	w.isClosed = true
-	w.mu.Unlock()
+	w.isClosed.Store(true)
 	if w.hasEnded() {
 		w.interrupt()
 	}
@@ -55,16 +50,12 @@ func (w *endingWatch) RecvMsg(m any) error {
 	}
 	r := m.(*pb.WatchResponse)
 	if err == nil && r.Canceled && (r.CancelReason != "" || r.CompactRevision != 0) {
-		w.mu.Lock()
-		defer w.mu.Unlock()
-		w.canceled++
-		w.wasRevoked = !r.Created && r.CompactRevision == 0
+		w.canceled.Add(1)
+		w.wasRevoked.Store(!r.Created && r.CompactRevision == 0)
 	}
 	return err
 }
 
 func (w *endingWatch) hasEnded() bool {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.wasRevoked || w.isClosed && w.canceled > 0 && w.canceled == w.requested
+	return w.wasRevoked.Load() || w.isClosed.Load() && w.canceled.Load() > 0 && w.canceled.Load() == w.requested.Load()
 }

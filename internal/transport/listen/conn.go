@@ -57,7 +57,6 @@ type conn struct {
 	reviewedIn   *connSet[*conn] // the set to leave on Close; may be nil
 	rememberedIn *pastUses       // receives the client's certificate on Close; may be nil
 
-	queued      bool // see Queued
 	handshaking bool
 	peeked      []byte // bytes read before the handshake
 	// when the handshake started waiting for the client, in Unix nanoseconds; 0 if it is not

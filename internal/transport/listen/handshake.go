@@ -186,7 +186,7 @@ func (l *tlsListener) secure(c *conn) (net.Conn, error) {
 			return c, err
 		}
 	}
-	if c.queued && hasEvent(c.Conn, unix.POLLRDHUP) { // The handshake would fail, and count as a rejected client.
+	if c.isQueued() && hasEvent(c.Conn, unix.POLLRDHUP) { // The handshake would fail, and count as a rejected client.
 		return nil, errAbandoned
 	}
 	credentials := l.o.Credentials.current.Load()

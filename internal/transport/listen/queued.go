@@ -26,7 +26,12 @@ var errAbandoned = errors.New("the client closed the connection before the serve
 // accept.
 func Queued(conn net.Conn) bool {
 	c := connOf(conn)
-	return c.queued && c.secured == nil
+	return c.isQueued() && c.secured == nil
+}
+
+func (c *conn) isQueued() bool {
+	s, ok := c.Conn.(*socket)
+	return ok && s.queued
 }
 
 // queuedBody is the body of an HTTP/1 request on a queued connection. A read fails if the client has

@@ -21,6 +21,7 @@ type socket struct {
 	raw     syscall.RawConn
 	in, out transfer
 	buffer  *buffer // nil if kernel memory is not tracked
+	queued  bool    // see Queued
 }
 
 // streamConn is what *net.TCPConn and *net.UnixConn have in common.
