@@ -120,7 +120,7 @@ func (c Cluster) Vacancy() Vacancy {
 }
 
 // unrecordedVacancy recognizes a replacement by the ID of its learner, if it has left an even number of
-// voters. The record is missing if an alarm prevented it, or if that of a later replacement has taken its place.
+// voters. The record is missing if an alarm prevented it, or if a later replacement has overwritten it.
 func (c Cluster) unrecordedVacancy() Vacancy {
 	isEven := len(c.Members.Voters())%2 == 0
 	for _, m := range c.Members {

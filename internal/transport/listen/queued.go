@@ -39,8 +39,8 @@ func (c *conn) isQueued() bool {
 // client behind a body that exceeds the socket's buffer.
 //
 // A client that has closed only its sending side looks the same. net/http cancels such a request in
-// any case, but too late to prevent its effect. A handler that reads no body, such as that of a
-// health check, still responds.
+// any case, but too late to prevent its effect. A handler that reads no body, such as
+// a health check, still responds.
 type queuedBody struct {
 	io.ReadCloser
 	socket net.Conn
