@@ -209,7 +209,8 @@ func (s *renewalStream) run(ctx context.Context) {
 func (s *renewalStream) exchange(ctx context.Context) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	impatient := time.AfterFunc(s.endpoints.checkInterval, func() { cancel(errUnhealthy) })
+	// This is longer than the timeout of a connection attempt, after which openStream ejects the member.
+	impatient := time.AfterFunc(2*s.endpoints.checkInterval, func() { cancel(errUnhealthy) })
 	out, e, err := s.endpoints.openStream(ctx, rpc.LeaseKeepAlive)
 	impatient.Stop()
 	if err != nil {
