@@ -100,7 +100,10 @@ func newMemberRemoveCommand(p *program) *cobra.Command {
 no other reachable member holds the CA keys, kvctl prints a warning first.
 
 A removed member cannot start again with its old data. To add its host back, run
-"kvd member rejoin" there, or "kvd cluster join" if the cluster uses the built-in CA.`,
+"kvd member rejoin" there, or "kvd cluster join" if the cluster uses the built-in CA.
+
+After a recovery, a member may report that a former member has writes that the cluster
+lacks. To give them up, pass the former member's ID on the reporting member's host.`,
 		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
 			return runMemberChange(p, cmd, args, func(ctx context.Context, c *clientv3.Client, id uint64) (memberChanged, error) {
 				resp, err := c.MemberRemove(ctx, id)

@@ -31,20 +31,20 @@ member's data. It changes nothing if the cluster has quorum, if its backup is st
 growing, or if another running member has newer data.
 
 With --from, it restores a continuous backup or a snapshot file as a new cluster,
-with a new ID and a new backup location. It verifies the source before it moves
-this host's data aside. On a host without cluster settings, it also creates a CA,
-like "kvd cluster create". It changes nothing if the old cluster has quorum,
-unless --replace names that cluster.
+with a new ID. It verifies the source before it moves this host's data aside. On a
+host without cluster settings, it also creates a CA, like "kvd cluster create". It
+changes nothing if the old cluster has quorum, unless --replace names that cluster.
 
 Without --at or --revision, it first waits for the backup to catch up with any
-running cluster. It stops without changes if this host or a running member has
-newer data, or if an earlier restore has switched this host to a newer backup.
+running cluster. It stops without changes if this host, a running member or another
+backup target of this host has newer writes.
 
-If this host has no cluster settings and no "backup" option, the new cluster's
-backup is written next to the --from location. To prevent that, set backup = [] first.
+In both cases, the revision rises, all earlier members count as removed, and the
+backup continues in its target. A host that has no cluster settings and no "backup"
+option continues the backup that it restores. For a drill, set backup = [] first.
 
 In a container, the command reads the member's KVD_ variables. Stop the member
-first, and start it afterward. A restore prints the new value of KVD_BACKUP.`
+first, and start it within 15 minutes afterward.`
 
 func newClusterRecoverCommand(t *tool) *cobra.Command {
 	o := newClusterOptions()
@@ -112,7 +112,7 @@ func (c interruptibleConsole) Confirm() error {
 
 // recoverySource returns the source that the flags of "kvd cluster recover" describe.
 func recoverySource(t *tool, from, replace string, point *pointInTimeFlags) (s provision.Source, err error) {
-	s = provision.Source{Name: target.DisplayURL(from), Bump: defaultBump}
+	s = provision.Source{Name: target.DisplayURL(from)}
 	if replace != "" {
 		id, err := member.ParseID(replace)
 		if err != nil || id == 0 {
@@ -193,8 +193,7 @@ func fetchBackup(
 		fetched.LatestRevision = restore.LatestRevision(history)
 	}
 	fetched.End = point.end(history)
-	fetched.Cluster = history.Cluster
-	_, fetched.Time = history.Range()
+	fetched.Describe(history)
 	_, err = point.rebuild(ctx, t, history, path, progress)
 	return fetched, err
 }

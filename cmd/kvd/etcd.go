@@ -53,6 +53,7 @@ func printEtcdVersion(out io.Writer) int {
 // runEtcdutl runs one of the subcommands that etcdutl has. It never starts the daemon.
 func runEtcdutl(args []string, out, errs io.Writer) int {
 	t := newTool(out, errs)
+	t.isEtcdutl = true
 	root := &cobra.Command{
 		Use:           "etcdutl",
 		Short:         "This is kvd, invoked as etcdutl. It works on snapshots and the files of a stopped member.",

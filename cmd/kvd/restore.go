@@ -68,8 +68,7 @@ temporarily needs twice the size of the database.`,
 	t.addFileFlags(cmd)
 	f.addMemberFlags(cmd)
 	flags := cmd.Flags()
-	flags.Uint64Var(&f.bump, "bump-revision", defaultBump,
-		"Amount to add to the latest revision; 0 keeps the revision and marks nothing as compacted")
+	flags.Uint64Var(&f.bump, "bump-revision", bootstrap.DefaultBump, bumpUsage)
 	point.add(flags)
 	live.add(flags)
 	return cmd
@@ -148,7 +147,7 @@ func restoreMember(ctx context.Context, t *tool, from string, f *restoreFlags, p
 		if rebuilt, err = point.rebuild(ctx, t, history, r.Snapshot, o.Progress); err != nil {
 			return err
 		}
-		outcome, err = restoreChecked(ctx, &r, o)
+		outcome, err = f.restore(ctx, t, &r, o, history.Cluster, history.Archive.Cluster)
 		return err
 	})
 	if err != nil {
@@ -156,10 +155,6 @@ func restoreMember(ctx context.Context, t *tool, from string, f *restoreFlags, p
 	}
 	r.Snapshot = from
 	reportRestored(t, &r, outcome, "point in time (--at "+rebuilt.At.String()+")")
-	if outcome.Cluster.String() != history.Cluster {
-		fmt.Fprintf(t.errs, "To back up the new cluster, set backup on its members to another location, such as %s. "+
-			"This target still belongs to the old cluster.\n", backup.SiblingURL(from))
-	}
 	return nil
 }
 

@@ -77,9 +77,8 @@ func runSnapshotStatus(t *tool, args []string) error {
 		})
 }
 
-// defaultBump is about a week of writes at 1500 per second, which is probably more than a cluster
-// has written since its last snapshot.
-const defaultBump = 1_000_000_000
+const bumpUsage = "Amount to add to the latest revision; 0 keeps the revision and marks nothing as compacted. " +
+	"Without this flag, a single member takes its revision from the clock"
 
 // restoreFlags are the flags that describe the restored member. They have the same names as in
 // etcdutl.
@@ -107,11 +106,16 @@ cluster ever had several members, restored members get new IDs, even with the sa
 --initial-cluster-token.
 
 Clients may have seen revisions later than the snapshot's. The command therefore
-increases the revision by one billion and marks all earlier revisions as compacted.
-Watchers then receive a compaction error and list their keys again, so that they do
-not mistake cached data for current data. If no existing client will reconnect, use
---bump-revision=0 to keep the revision. For each restore since the snapshot was saved,
-add another billion to --bump-revision, on all members.
+raises the revision and marks all earlier revisions as compacted. Watchers then
+receive a compaction error and list their keys again, so that they do not mistake
+cached data for current data. A single member takes its revision from the clock, and
+gets new IDs. Several members add one billion, which is too little if their cluster
+has been recovered or restored since the snapshot was saved; "kvd cluster recover
+--from" has no such limit. If no existing client will reconnect, use
+--bump-revision=0 to keep the revision.
+
+If a restored member has the peer URL of one of the snapshot's members, the new cluster
+replaces the old one: it rejects the other old members, and continues its backup.
 
 The snapshot is verified before anything is written, and the new files are renamed
 into place only when they are completely on disk. The data directory must be empty
@@ -128,8 +132,7 @@ If you run the command as root, the files get the owner of the data directory.`,
 		"Do not verify the snapshot's checksum; required for a database file that was copied from a data directory")
 	flags.Uint64Var(&f.mmap, "initial-memory-map-size", 0,
 		"Ignored: a restore uses the same amount of memory for any database size")
-	flags.Uint64Var(&f.bump, "bump-revision", defaultBump,
-		"Amount to add to the latest revision; 0 keeps the revision and marks nothing as compacted")
+	flags.Uint64Var(&f.bump, "bump-revision", bootstrap.DefaultBump, bumpUsage)
 	flags.BoolVar(&f.compacted, "mark-compacted", true,
 		"Treat all revisions before the bumped revision as compacted; requires --bump-revision > 0")
 	return cmd
@@ -178,7 +181,7 @@ func runSnapshotRestore(t *tool, cmd *cobra.Command, f *restoreFlags, args []str
 	}
 	ctx, stop := cli.InterruptContext()
 	defer stop()
-	outcome, err := restoreChecked(ctx, &r, o)
+	outcome, err := f.restore(ctx, t, &r, o)
 	if err != nil {
 		return explainCancel(err)
 	}
@@ -186,13 +189,20 @@ func runSnapshotRestore(t *tool, cmd *cobra.Command, f *restoreFlags, args []str
 	return nil
 }
 
-// restoreChecked performs a restore. If the target is the data directory of this host's configured member,
-// it first asks that member's cluster.
-func restoreChecked(ctx context.Context, r *offline.Restore, o offline.Options) (offline.Outcome, error) {
-	if c := config.OfDataDir(r.Member.DataDir, os.Environ(), bounded.ReadConfig); c != nil {
+// restore performs a restore. If the target is the data directory of this host's configured member, it first asks
+// that member's cluster. clusters is as for provision.ManualSuccession.
+func (f *restoreFlags) restore(
+	ctx context.Context, t *tool, r *offline.Restore, o offline.Options, clusters ...string,
+) (offline.Outcome, error) {
+	c := config.OfDataDir(r.Member.DataDir, os.Environ(), bounded.ReadConfig)
+	if c != nil {
 		if err := provision.CheckRestore(ctx, c, r, o); err != nil {
 			return offline.Outcome{}, err
 		}
+	}
+	if !t.isEtcdutl {
+		r.FromClock = len(r.Member.Cluster) == 1 && r.Bump > 0 && !f.given("bump-revision")
+		r.Succession = provision.ManualSuccession(ctx, c, r.Member.Cluster, clusters...)
 	}
 	return r.Run(ctx, o)
 }
@@ -255,9 +265,9 @@ func reportRestored(t *tool, r *offline.Restore, outcome offline.Outcome, same s
 			"restart Patroni and any other client that remembers the term, or they may reject the members as stale.")
 	}
 	// Members are restored separately, so neither a clock nor a host's old data may change the default.
-	if t.terminal && r.Bump == defaultBump {
-		fmt.Fprintf(t.errs, "If the cluster has already been restored since this data was saved, open watches will miss events. "+
-			"In that case, restore all members with --bump-revision=%d, or a billion more than the last time.\n", 2*defaultBump)
+	if t.terminal && r.Bump == bootstrap.DefaultBump && !r.FromClock {
+		fmt.Fprintf(t.errs, "If the cluster has been recovered or restored since this data was saved, open watches will miss events. "+
+			"In that case, restore all members with --bump-revision=%d.\n", bootstrap.NextRevision(outcome.From, t.now())-outcome.From)
 	}
 	if r.Member.WALDir != "" {
 		fmt.Fprintf(t.errs, "Its WAL is in %s (wal-dir).\n", r.Member.WALDir)

@@ -5,6 +5,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"kvd/internal/replica/bootstrap"
 	"kvd/internal/storage/offline"
@@ -58,7 +59,8 @@ func TestSingleMemberRestoreNeedsNoInitialCluster(t *testing.T) {
 
 func TestRestoreSaysHowToResetWatchesAgain(t *testing.T) {
 	var errs strings.Builder
-	outcome := offline.Outcome{From: 2, Revision: 2 + defaultBump}
-	reportRestored(&tool{errs: &errs, terminal: true}, &offline.Restore{Bump: defaultBump}, outcome, "file")
-	testkit.Contains(t, errs.String(), "--bump-revision=2000000000")
+	outcome := offline.Outcome{From: 2, Revision: 2 + bootstrap.DefaultBump}
+	now := func() time.Time { return time.Date(2026, 1, 1, 0, 0, 10, 0, time.UTC) }
+	reportRestored(&tool{errs: &errs, terminal: true, now: now}, &offline.Restore{Bump: bootstrap.DefaultBump}, outcome, "file")
+	testkit.Contains(t, errs.String(), "--bump-revision=999998.")
 }

@@ -28,6 +28,8 @@ type tool struct {
 	terminal bool // errs is a terminal
 	now      func() time.Time
 
+	isEtcdutl bool // the program was invoked under that name
+
 	format  string
 	timeout time.Duration
 	outcome error // the subcommand's error, which bypasses cobra

@@ -32,6 +32,8 @@ type cluster struct {
 
 	autopilot  Autopilot
 	unwritable func(context.Context) []member.ID // see Dependencies.Unwritable
+
+	dismissFormer func(member.ID) bool // see Dependencies.DismissFormer
 }
 
 func (cl *cluster) register(d *dispatcher) {
@@ -99,6 +101,10 @@ func (cl *cluster) add(ctx context.Context, m member.Member) (_ any, err error) 
 
 func (cl *cluster) memberRemove(ctx context.Context, r *pb.MemberRemoveRequest, _ []byte) (any, error) {
 	id := member.ID(r.ID)
+	if cl.dismissFormer != nil && cl.dismissFormer(id) {
+		v := cl.member.View()
+		return &pb.MemberRemoveResponse{Header: cl.clusterHeader(v), Members: memberMessages(v.Members.Members())}, nil
+	}
 	if cl.o.Strict {
 		if err := cl.member.View().Members.MayRemove(id, cl.connections(ctx, id)); err != nil {
 			return nil, cl.logRejection(err)

@@ -15,6 +15,3 @@ import (
 
 // CheckTarget validates a target URL without accessing the target.
 func CheckTarget(url string) error { return target.Check(url) }
-
-// SiblingURL returns a URL next to the given one, to suggest as the target of another cluster.
-func SiblingURL(url string) string { return target.SiblingURL(url) }

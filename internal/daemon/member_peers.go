@@ -115,6 +115,7 @@ func (m *memberRole) servePeers(rejoins *autorejoin.Helper) {
 		checking.Wait()
 		return cmp.Or(removed, err)
 	})
+	m.services.start("quorum history", m.splitBrain.reports.keepPeriods)
 	m.services.start("split-brain check", m.splitBrain.run)
 	mux := http.NewServeMux()
 	m.transport.Routes(mux)
@@ -123,7 +124,7 @@ func (m *memberRole) servePeers(rejoins *autorejoin.Helper) {
 		mux.Handle("POST "+peer.RejoinPath, rejoins)
 	}
 	handler := m.transport.RestrictToCluster(m.certificates.peerHandler(mux))
-	m.serveHTTP("peers", peer.WithRecoveryAge(m.splitBrain.recovery.Time, handler), listeners(m.ports.peer), m.transport.Prepare)
+	m.serveHTTP("peers", peer.WithRecoveryAge(m.splitBrain.former.record.Load().Time, handler), listeners(m.ports.peer), m.transport.Prepare)
 }
 
 // firstResponse tries each URL in turn and returns the first successful response. Each attempt gets

@@ -76,6 +76,7 @@ func (m *memberRole) connect() (err error) {
 			return m.maintenance.RaiseVersion(ctx, dryRun) // The manager is created below.
 		},
 		RestoreVersion: func(ctx context.Context) error { return m.maintenance.RestoreVersion(ctx) },
+		DismissFormer:  func(id member.ID) bool { return m.splitBrain.former.dismiss(id) },
 	})
 	m.cluster.pilot.Changer = m.api.Membership()
 	forCA := caCluster{m.api.Membership(), m.cluster.surveyor, m.replica, m.api, m.config, m.opened.Origin}
@@ -103,7 +104,8 @@ func (m *memberRole) connect() (err error) {
 	m.registerMetrics()
 	registerSettings(m.registry, m.config)
 	settings := warnAboutBitnamiDefaults(m.config, m.logger)
-	m.info.live.Store(&liveMember{m.replica, m.api, &m.space.disks, m.transport, m.restarts, m.hub, m.maintenance, settings})
+	m.info.live.Store(&liveMember{m.replica, m.api, &m.space.disks, m.transport, m.restarts, m.hub, m.maintenance,
+		m.splitBrain.former, settings})
 	m.in.Logger.Describe(m.describe)
 	return nil
 }

@@ -2,11 +2,13 @@ package daemon
 
 import (
 	"context"
+	"path/filepath"
 	"slices"
 	"sync"
 	"time"
 
 	"kvd/internal/base/clock"
+	"kvd/internal/replica/bootstrap"
 	"kvd/internal/state/member"
 )
 
@@ -16,81 +18,45 @@ const (
 	// reportLifetime is how long a removal report, or any other sign of a split brain, stays valid.
 	// Both are repeated more often than that.
 	reportLifetime = 10 * time.Second
-	// minQuorumTolerance is the lower limit of quorumHistory.tolerance.
-	minQuorumTolerance = 5 * time.Second
-	// maxEarlierPeriods limits quorumHistory.earlier.
-	maxEarlierPeriods = 1000
 )
 
-// quorumPeriod is a time in which a member has had quorum without interruption.
-type quorumPeriod struct{ first, last time.Time }
-
-// quorumHistory records when this process has had quorum.
-type quorumHistory struct {
-	// tolerance is the longest gap that is no interruption, such as an election.
-	tolerance time.Duration
-	latest    quorumPeriod // zero before the first quorum
-	earlier   []quorumPeriod
-}
-
-// extend records that the member has quorum now.
-func (h *quorumHistory) extend(now time.Time) {
-	if h.isLost(now) {
-		h.earlier = append(h.earlier[max(len(h.earlier)+1-maxEarlierPeriods, 0):], h.latest)
-		h.latest.first = now
-	}
-	h.latest.last = now
-}
-
-func (h *quorumHistory) isLost(now time.Time) bool { return now.Sub(h.latest.last) > h.tolerance }
-
-// recoveryEvidence is what a member knows about the time of a peer's recovery. Either field may be zero.
-type recoveryEvidence struct {
-	reported time.Time // according to the peer
-	after    time.Time // the peer was still connected then
-}
-
-// covers reports whether the member is known to have had quorum at the time of a recovery.
-func (h *quorumHistory) covers(e recoveryEvidence, now time.Time) bool {
-	hasKeptSince := func(t time.Time) bool { return h.latest.first.Before(t) && !h.isLost(now) }
-	if !e.reported.After(e.after) { // The peer reports no time, or its clock has been set forward.
-		return hasKeptSince(e.after)
-	}
-	includes := func(p quorumPeriod) bool { return p.first.Before(e.reported) && p.last.After(e.reported) }
-	return hasKeptSince(e.reported) || includes(h.latest) || slices.ContainsFunc(h.earlier, includes)
-}
-
 // removalReports decides what a member does when a peer reports it as removed. There is one rule:
-// the member exits unless it had quorum during the reporter's recovery, and has quorum now.
+// the member exits unless it had quorum during the reporter's recovery, and its cluster can still form one.
 //
 // Any other member may have been given up in that recovery, and must not revive the old cluster,
 // however long it has run since. A member that had quorum then was not lost: the reporter
-// was recovered while it was cut off. Exiting would then stop a working cluster, so the member keeps
-// serving, and splitBrainWatch reports the split brain.
+// was recovered while it was cut off, or is a copy. Exiting would then stop a working cluster, so the
+// member keeps serving, and splitBrainWatch reports the split brain.
 type removalReports struct {
-	cluster *cluster
-	removed func() *RemovedError
-	quorum  quorumHistory // owned by run
-	added   chan struct{} // capacity 1
+	cluster     *cluster
+	removed     func() *RemovedError
+	added       chan struct{} // capacity 1
+	periodsFile string
 
 	mu       sync.Mutex
+	quorum   quorumHistory
 	reported map[member.ID]time.Time // the latest report of each peer
 	evidence map[member.ID]recoveryEvidence
 }
 
-func newRemovalReports(m *memberRole) *removalReports {
+func newRemovalReports(m *memberRole, paths bootstrap.Paths) *removalReports {
+	file := filepath.Join(paths.Own, bootstrap.QuorumPeriodsFile)
+	earlier, err := readQuorumPeriods(file)
+	if err != nil {
+		m.logger.Warn("failed to read when this member has had quorum, so it exits if a recovery has removed it", "path", file, "error", err)
+	}
 	return &removalReports{
-		cluster:  m.cluster,
-		removed:  m.removedError,
-		quorum:   quorumHistory{tolerance: max(minQuorumTolerance, 5*m.config.Raft.ElectionTimeout)},
-		added:    make(chan struct{}, 1),
-		reported: map[member.ID]time.Time{},
-		evidence: map[member.ID]recoveryEvidence{},
+		cluster:     m.cluster,
+		removed:     m.removedError,
+		added:       make(chan struct{}, 1),
+		periodsFile: file,
+		quorum:      quorumHistory{tolerance: max(minQuorumTolerance, 5*m.config.Raft.ElectionTimeout), earlier: earlier},
+		reported:    map[member.ID]time.Time{},
+		evidence:    map[member.ID]recoveryEvidence{},
 	}
 }
 
-// add records a report. It never blocks. Only a peer's first report triggers a check, because the check
-// sends a heartbeat to which that peer responds with another report.
+// add records a report. It never blocks. Only a peer's first report triggers a check.
 func (r *removalReports) add(by member.ID, recovered time.Time) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -145,7 +111,7 @@ func (r *removalReports) current() (reporters []member.Member) {
 	return reporters
 }
 
-// checkStart returns a RemovedError if a peer that is up reports this starting member as removed. It
+// checkStart returns a RemovedError if the report of a peer that is up requires this starting member to exit. It
 // must precede the first client request, because the members that a recovery has removed can elect a
 // leader among themselves before the report arrives.
 //
@@ -160,10 +126,19 @@ func (r *removalReports) checkStart(ctx context.Context) error {
 		case <-ctx.Done():
 		}
 	}
-	if reporters := r.current(); len(reporters) > 0 {
-		return r.exitError(reporters)
+	return r.check(r.current())
+}
+
+// check returns a RemovedError if the reports require this member to exit.
+func (r *removalReports) check(reporters []member.Member) error {
+	if len(reporters) == 0 || r.mayDispute(reporters) && r.quorumRemains(reporters) {
+		return nil
 	}
-	return nil
+	removed := r.removed()
+	if !r.cluster.replica.View().Members.Removed(r.cluster.self) {
+		removed.Reporters = reporters
+	}
+	return removed
 }
 
 // run returns a RemovedError when this member must exit, and nil when ctx is done.
@@ -176,35 +151,21 @@ func (r *removalReports) run(ctx context.Context) error {
 			return nil
 		}
 		reporters := r.current()
-		hasQuorum := r.cluster.replica.Status().Leader != 0
-		if len(reporters) > 0 {
-			if !r.mayDispute(reporters) || !r.quorumRemains(reporters) {
-				return r.exitError(reporters)
-			}
-			isLastAttempt := r.quorum.isLost(time.Now()) // This process may only have been stalled.
-			hasQuorum = r.cluster.confirmQuorum(ctx) == nil
-			if !hasQuorum && isLastAttempt {
-				return r.exitError(reporters)
-			}
+		if err := r.check(reporters); err != nil {
+			return err
 		}
-		if !hasQuorum {
+		if r.cluster.replica.Status().Leader == 0 {
 			continue
 		}
+		r.mu.Lock()
 		r.quorum.extend(time.Now())
+		isNewPeriod := r.quorum.latest.first.Equal(r.quorum.latest.last)
+		r.mu.Unlock()
 		r.noteConnections()
-		if r.quorum.latest.first.Equal(r.quorum.latest.last) {
+		if isNewPeriod {
 			r.cluster.logger.Debug("this member will dispute a later recovery, provided that it has kept its quorum")
 		}
 	}
-}
-
-// exitError returns the error with which this member exits.
-func (r *removalReports) exitError(reporters []member.Member) error {
-	removed := r.removed()
-	if !r.cluster.replica.View().Members.Removed(r.cluster.self) {
-		removed.Reporters = memberNames(reporters)
-	}
-	return removed
 }
 
 // quorumRemains reports whether this member is in its own member list, and whether the members other

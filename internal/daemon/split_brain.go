@@ -20,8 +20,10 @@ import (
 	"kvd/internal/doctor/notice"
 	"kvd/internal/pki"
 	"kvd/internal/replica/bootstrap"
+	"kvd/internal/replica/maintenance"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
+	"kvd/internal/storage/wal"
 	"kvd/internal/transport/listen"
 )
 
@@ -40,18 +42,20 @@ const (
 // A member that has quorum exchanges its peer.Side with the members that may have another: those that
 // its recovery has removed, and those that report it as removed. One exchange informs both sides, so
 // the report needs no state on the side that was not recovered.
+//
+// The same exchanges tell a successor which of the earlier members have writes that it lacks.
 type splitBrainWatch struct {
 	cluster  *cluster
 	id       member.ClusterID
+	log      *wal.Log
 	reports  *removalReports
+	former   *formerMembers
 	notices  *notice.Board
 	config   *config.Config
 	tls      func() *tls.Config
-	paths    bootstrap.Paths
 	lastSeen atomic.Pointer[seenSide] // nil before the first
 
-	// Only run uses the fields below, except for recovery.Time, which does not change.
-	recovery bootstrap.Recovery
+	// Only run uses the fields below.
 	posted   string // the members that the notice names; "" without a notice
 	postedAt time.Time
 }
@@ -66,16 +70,16 @@ type seenSide struct {
 // precedes the creation of a new CA, it adds the member's certificates to the record.
 func newSplitBrainWatch(m *memberRole) *splitBrainWatch {
 	identity := identityOptions(m.config)
+	members := func() member.View { return m.replica.View().Members }
 	w := &splitBrainWatch{
-		cluster: m.cluster, id: m.opened.Cluster, reports: newRemovalReports(m),
-		notices: m.info.notices, config: m.config, tls: m.tls.peers.Client, paths: identity.Paths(),
+		cluster: m.cluster, id: m.opened.Cluster, log: m.opened.Log, reports: newRemovalReports(m, identity.Paths()),
+		former:  &formerMembers{cluster: m.opened.Cluster, members: members, paths: identity.Paths(), logger: m.logger},
+		notices: m.info.notices, config: m.config, tls: m.tls.peers.Client,
 	}
-	var err error
-	w.recovery, err = w.paths.ReadRecovery()
-	if err == nil && len(w.recovery.Former) > 0 && w.recovery.Certificate == nil && hasManagedCertificates(m.config) {
-		err = w.recordCertificates()
+	w.former.load()
+	if r := w.former.record.Load(); len(r.Former) > 0 && r.Certificate == nil && hasManagedCertificates(m.config) {
+		w.former.warnIfFailed(w.recordCertificates())
 	}
-	w.warnIfRecordFailed(err)
 	return w
 }
 
@@ -84,26 +88,23 @@ func (w *splitBrainWatch) recordCertificates() error {
 	if err != nil {
 		return err
 	}
-	w.recovery.CAs, err = pemfile.Read(w.config.PeerTLS.TrustedCAFile)
+	trusted, err := pemfile.Read(w.config.PeerTLS.TrustedCAFile)
 	if err != nil {
 		return err
 	}
-	w.recovery.Certificate = own.Certificate
-	return w.paths.WriteRecovery(w.recovery)
-}
-
-func (w *splitBrainWatch) warnIfRecordFailed(err error) {
-	if err != nil {
-		w.cluster.logger.Warn("failed to access the record of this member's recovery, so a split brain may go unreported",
-			"path", w.paths.Own, "error", err)
-	}
+	w.former.change(func(r *bootstrap.Recovery) bool {
+		r.Certificate = own.Certificate
+		r.CAs = trusted
+		return true
+	})
+	return nil
 }
 
 // run maintains the notice until ctx is canceled.
 func (w *splitBrainWatch) run(ctx context.Context) error {
 	for range clock.Polls(ctx, sideInterval) {
 		reporters := w.reports.current()
-		if len(w.recovery.Former) == 0 && len(reporters) == 0 && w.otherSide() == nil {
+		if len(w.former.record.Load().Former) == 0 && len(reporters) == 0 && w.otherSide() == nil {
 			w.post(peer.Side{}, nil)
 			continue
 		}
@@ -113,7 +114,10 @@ func (w *splitBrainWatch) run(ctx context.Context) error {
 			continue
 		}
 		w.exchangeWithFormer(ctx, own)
-		w.exchangeWith(ctx, w.cluster.transport.Client(), own, reporters)
+		if len(reporters) > 0 {
+			own.Sender = w.describeSelf()
+			w.exchangeWith(ctx, w.cluster.transport.Client(), own, reporters)
+		}
 		other := w.otherSide()
 		if other == nil && len(reporters) > 0 {
 			other = &peer.Side{Members: reporters}
@@ -125,11 +129,34 @@ func (w *splitBrainWatch) run(ctx context.Context) error {
 
 // exchange implements peer.Handlers.Side.
 func (w *splitBrainWatch) exchange(ctx context.Context, theirs peer.Side) (peer.Side, error) {
+	w.former.compare(theirs.Sender)
 	own, err := w.ownSide(ctx)
 	if err == nil {
 		w.observe(theirs)
 	}
+	own.Sender = w.describeSelf()
 	return own, err
+}
+
+// describeSelf describes this member and its data to a successor.
+func (w *splitBrainWatch) describeSelf() *peer.Sender {
+	return &peer.Sender{
+		Member: member.Member{ID: w.cluster.self, Name: w.config.Member.Name, PeerURLs: config.URLStrings(w.config.Advertise.Peer)},
+		Data:   peer.Extent{Cluster: w.id, Revision: w.cluster.replica.View().Keys.Revision(), Log: lastWrite(w.log)},
+	}
+}
+
+// reportExit tells the other members how far this member's data reaches, if the member exits because one of them
+// is its successor. err is the reason for the exit.
+func (w *splitBrainWatch) reportExit(ctx context.Context, err error) {
+	removed, isRemoved := errors.AsType[*RemovedError](err)
+	if !(isRemoved && len(removed.Reporters) > 0) && !errors.Is(err, maintenance.ErrSuperseded) {
+		return
+	}
+	client := peer.NewClient(peerClientOptions(w.config, w.tls))
+	defer client.Close()
+	others := withoutMembers(w.cluster.replica.View().Members.Members(), []member.Member{{ID: w.cluster.self}})
+	w.exchangeWith(ctx, client, peer.Side{Sender: w.describeSelf()}, others)
 }
 
 // ownSide describes this member's cluster, and fails if it has no quorum.
@@ -148,7 +175,10 @@ func (w *splitBrainWatch) ownSide(ctx context.Context) (peer.Side, error) {
 // observe records a cluster if it is the other side of a split brain, and reports whether it is.
 func (w *splitBrainWatch) observe(theirs peer.Side) bool {
 	isSameCluster := hasMember(theirs.Members, w.cluster.self) && !w.hasRemovedAny(theirs.Members)
-	if theirs.Cluster != w.id || isSameCluster {
+	v := w.cluster.replica.View().Members
+	isPredecessor := v.Succeeds(theirs.Cluster) || len(v.Predecessors()) > 0 && w.hasRemovedAny(theirs.Members)
+	isSuccessor := slices.Contains(theirs.Removed, w.cluster.self)
+	if theirs.Cluster != w.id && !isPredecessor && !isSuccessor || isSameCluster {
 		return false
 	}
 	w.lastSeen.Store(&seenSide{theirs, time.Now()})
@@ -175,7 +205,16 @@ func (w *splitBrainWatch) exchangeWith(
 ) (gone []member.Member) {
 	ctx, cancel := context.WithTimeout(ctx, sideTimeout)
 	defer cancel()
-	exchange := func(ctx context.Context, url string) (peer.Side, error) { return client.ExchangeSides(ctx, url, own) }
+	exchange := func(ctx context.Context, url string) (peer.Side, error) {
+		theirs, err := client.ExchangeSides(ctx, url, own)
+		if own.Survivor != 0 {
+			w.former.compare(theirs.Sender)
+			if errors.As(err, new(x509.UnknownAuthorityError)) {
+				w.former.noteUntrusted(url)
+			}
+		}
+		return theirs, err
+	}
 	isGone := make([]bool, len(members))
 	var requests sync.WaitGroup
 	for i, m := range members {
@@ -199,38 +238,25 @@ func (w *splitBrainWatch) exchangeWith(
 
 // exchangeWithFormer asks the members that the recovery has removed, and forgets those that cannot return.
 func (w *splitBrainWatch) exchangeWithFormer(ctx context.Context, own peer.Side) {
-	r := &w.recovery
+	w.former.forget(nil)
+	r := w.former.record.Load()
 	if len(r.Former) == 0 {
 		return
 	}
-	before := len(r.Former)
-	r.Former = slices.DeleteFunc(r.Former, w.isReplaced)
 	own.Survivor = w.cluster.self
 	own.Age = peer.RecoveryAge(r.Time)
 	for _, m := range r.Former {
 		own.Removed = append(own.Removed, m.ID)
 	}
-	client := peer.NewClient(peerClientOptions(w.config, w.formerTLS()))
+	client := peer.NewClient(peerClientOptions(w.config, w.formerTLS(r)))
 	defer client.Close()
-	gone := w.exchangeWith(ctx, client, own, r.Former)
-	r.Former = slices.DeleteFunc(r.Former, func(m member.Member) bool { return hasMember(gone, m.ID) })
-	if len(r.Former) < before {
-		w.warnIfRecordFailed(w.paths.WriteRecovery(*r))
-	}
-}
-
-// isReplaced reports whether a member of this cluster has run at the address of a former member. That
-// includes the former member itself, if an interrupted recovery has not removed it.
-func (w *splitBrainWatch) isReplaced(former member.Member) bool {
-	return slices.ContainsFunc(w.cluster.replica.View().Members.Members(), func(m member.Member) bool {
-		return m.ID == former.ID || m.Started() && member.ShareURL(m.PeerURLs, former.PeerURLs)
-	})
+	w.former.forget(w.exchangeWith(ctx, client, own, r.Members()))
 }
 
 // formerTLS returns the TLS configuration for requests to former members. With the built-in CA, it
 // accepts the certificates of removed members, and uses the recorded certificates until they expire.
-func (w *splitBrainWatch) formerTLS() func() *tls.Config {
-	if len(w.recovery.Certificate) == 0 || !hasManagedCertificates(w.config) {
+func (w *splitBrainWatch) formerTLS(r *bootstrap.Recovery) func() *tls.Config {
+	if len(r.Certificate) == 0 || !hasManagedCertificates(w.config) {
 		return w.tls
 	}
 	former := w.tls().Clone()
@@ -238,12 +264,12 @@ func (w *splitBrainWatch) formerTLS() func() *tls.Config {
 	// The recorded certificate may lack this host's address, and only the former CA could add it.
 	former.NextProtos = []string{"http/1.1", listen.MovedProtocol}
 	current, keyErr := former.GetClientCertificate(nil)
-	leaf, err := x509.ParseCertificate(w.recovery.Certificate[0])
+	leaf, err := x509.ParseCertificate(r.Certificate[0])
 	if cmp.Or(keyErr, err) == nil && time.Now().Before(leaf.NotAfter) {
-		recorded := &tls.Certificate{Certificate: w.recovery.Certificate, PrivateKey: current.PrivateKey}
+		recorded := &tls.Certificate{Certificate: r.Certificate, PrivateKey: current.PrivateKey}
 		former.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return recorded, nil }
 		former.RootCAs = x509.NewCertPool()
-		former.RootCAs.AppendCertsFromPEM(w.recovery.CAs)
+		former.RootCAs.AppendCertsFromPEM(r.CAs)
 	}
 	return func() *tls.Config { return former }
 }
@@ -267,11 +293,10 @@ func (w *splitBrainWatch) post(own peer.Side, other *peer.Side) {
 	// A member that both sides list is on the recovered side, which has removed the others.
 	here := own.Members
 	there := other.Members
-	consequence := ""
 	if w.hasRemovedAny(there) {
 		there = withoutMembers(there, here)
-	} else if here = withoutMembers(here, there); len(here) < len(own.Members) {
-		consequence = "; until then, members on this side exit if they restart or lose quorum"
+	} else {
+		here = withoutMembers(here, there)
 	}
 	names := memberNames(here) + "; " + memberNames(there)
 	if names == w.posted && time.Since(w.postedAt) < revisionInterval {
@@ -281,8 +306,8 @@ func (w *splitBrainWatch) post(own peer.Side, other *peer.Side) {
 	w.postedAt = time.Now()
 	w.notices.Post(notice.SplitBrain, notice.Blocked, fmt.Sprintf(
 		"a recovery has split the cluster: this side has %s, and a separate cluster has %s; "+
-			"choose the side whose data you keep, as described under %s%s",
-		describeSide(here, own.Revision), describeSide(there, other.Revision), splitBrainGuide, consequence))
+			"choose the side whose data you keep, as described under %s",
+		describeSide(here, own.Revision), describeSide(there, other.Revision), splitBrainGuide))
 }
 
 func withoutMembers(members, others []member.Member) []member.Member {

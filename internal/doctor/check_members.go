@@ -99,6 +99,10 @@ func (e *examination) checkMembers(r *report) {
 				about(m).dueTo(cause{"certificates", m.GetID()})
 		}
 	}
+	for _, m := range e.withSymptom(symptom.WritesLeftBehind) {
+		s, _ := m.symptom(symptom.WritesLeftBehind)
+		r.add(Problem, m.Label()+" reports that "+s.Text, symptom.WritesLeftBehindRemedy).about(m)
+	}
 	if len(e.up()) == len(e.Members) {
 		r.add(OK, fmt.Sprintf("%d of %[1]d members responded", len(e.Members)), "")
 	}

@@ -75,7 +75,7 @@ func (c *Cluster) impairment() string {
 	for _, kind := range []symptom.Kind{
 		symptom.WALHung, symptom.DatabaseHung, symptom.ApplyStalled, symptom.CommitStalled,
 		symptom.NotReceiving, notApplying, symptom.WALOutlier, symptom.DiskSpaceLow, symptom.InodesLow, symptom.CheckFailed,
-		symptom.PeerDialsFail, symptom.VoterMissing, symptom.RestartBlocked,
+		symptom.PeerDialsFail, symptom.WritesLeftBehind, symptom.VoterMissing, symptom.RestartBlocked,
 	} {
 		for _, m := range c.Members {
 			if s, found := m.symptom(kind); found && !m.GetIsLearner() {

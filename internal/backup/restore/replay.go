@@ -5,7 +5,6 @@ import (
 	"fmt"
 
 	"go.etcd.io/raft/v3/raftpb"
-	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/backup"
 	"kvd/internal/state"
@@ -92,7 +91,7 @@ func (r *replay) apply(all []*raftpb.Entry, index uint64, revision int64) (err e
 			return fmt.Errorf("entry %d has term %d, but the previous entry has term %d: they belong to different logs",
 				e.GetIndex(), e.GetTerm(), term)
 		}
-		in, err := decodeEntry(e)
+		in, err := new(state.Slot).DecodeEntry(e)
 		if err != nil {
 			return err
 		}
@@ -127,24 +126,6 @@ func (r *replay) apply(all []*raftpb.Entry, index uint64, revision int64) (err e
 		}
 	}
 	return nil
-}
-
-// decodeEntry converts a Raft log entry to the state machine's input.
-func decodeEntry(e *raftpb.Entry) (in state.Entry, err error) {
-	in = state.Entry{Index: e.GetIndex(), Term: e.GetTerm()}
-	switch {
-	case e.GetType() == raftpb.EntryConfChange:
-		in.Change = &raftpb.ConfChange{}
-		err = proto.Unmarshal(e.GetData(), in.Change)
-	case e.GetType() != raftpb.EntryNormal:
-		err = fmt.Errorf("unsupported entry type %s", e.GetType())
-	case len(e.GetData()) > 0:
-		in.Request, _, err = state.Decode(e.GetData())
-	}
-	if err != nil {
-		return in, fmt.Errorf("entry %d: %w", in.Index, err)
-	}
-	return in, nil
 }
 
 // collectRows moves the state machine's pending rows to r.batches.

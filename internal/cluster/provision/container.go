@@ -1,15 +1,12 @@
 package provision
 
 import (
-	"context"
 	"errors"
 	"io/fs"
 	"os"
 	"os/exec"
 	"path/filepath"
-	"slices"
 	"strings"
-	"time"
 
 	"kvd/internal/config"
 )
@@ -68,35 +65,6 @@ func (s setup) startAdvice() string {
 		return ""
 	}
 	return " (systemctl start " + s.service.unit + ")"
-}
-
-// hasBackupVariable reports whether the backup targets come from a container's variable, which only the operator
-// can change. On a host with a service, the variable would be the shell's, and not the member's.
-func (s setup) hasBackupVariable() bool {
-	return s.options.lacksService() && s.options.getenv("KVD_BACKUP") != ""
-}
-
-// askForBackupVariable tells the operator how to complete the move.
-func (m backupMove) askForBackupVariable(out Printer) {
-	out.Printf("The restored cluster has NO BACKUP until you set this variable for every member:\n\nKVD_BACKUP=%s\n",
-		strings.Join(m.to, ","))
-}
-
-// resume continues after an earlier run has restored the member. That run may have ended before the operator saw
-// the new value of KVD_BACKUP.
-func (r *restoration) resume(ctx context.Context) error {
-	isForeign := func(url string) bool {
-		owner := ownerOfTarget(ctx, url)
-		return owner != "" && owner != r.local.cluster.String()
-	}
-	if r.hasBackupVariable() && slices.ContainsFunc(r.config.Backup.Targets, isForeign) {
-		move := r.planBackup(time.Now())
-		if err := move.prepare(ctx, r.setup); err != nil {
-			return err
-		}
-		move.askForBackupVariable(r)
-	}
-	return r.recovery.run(ctx)
 }
 
 // askForStartAndRejoin ends a recovery without a configuration file. It cannot rely on a second run for the

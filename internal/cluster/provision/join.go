@@ -264,9 +264,6 @@ func (j *join) install(ctx context.Context, response *pki.JoinResponse) error {
 	if err := j.store(response); err != nil {
 		return err
 	}
-	if err := j.adoptBackup(ctx, response); err != nil {
-		return err
-	}
 	inherited := slices.Concat(j.inheritCompaction(response.Settings), j.inheritSelfHealing(response.Settings))
 	if !j.options.Ask || j.reset != nil {
 		j.showChanges()

@@ -24,7 +24,6 @@ import (
 	"kvd/internal/pki"
 	"kvd/internal/replica/bootstrap"
 	"kvd/internal/state/member"
-	"kvd/internal/storage/offline"
 	"kvd/internal/storage/wal"
 	"kvd/internal/testkit"
 	"kvd/internal/testkit/fakeetcd"
@@ -146,7 +145,7 @@ func TestCommandsAskTheLocalMemberWhetherItHasQuorum(t *testing.T) {
 		"recover, after the prompt": func(ctx context.Context) error {
 			return (&recovery{setup: r.setup, recoveryFacts: recoveryFacts{local: r.local}}).run(ctx)
 		},
-		"recover --from": func(ctx context.Context) error { return (&restoration{recovery: r}).checkOldCluster(ctx, nil) },
+		"recover --from": func(ctx context.Context) error { return (&restoration{recovery: r}).checkOldCluster(ctx) },
 		"join":           decideJoin(r.setup, r.local.members),
 	}
 	for _, hasQuorum := range []bool{false, true} {
@@ -231,7 +230,7 @@ func TestPlanToRestoreAnEmptyKeyspaceNamesRevisionOne(t *testing.T) {
 	var plan fakeConsole
 	r := &restoration{recovery: &recovery{setup: setupWithWAL(t, "10.0.0.3", nil)}}
 	r.Console = &plan
-	r.showPlan(t.Context(), offline.Contents{})
+	r.showPlan()
 	testkit.Contains(t, plan.String(), "restore revision 1 as", "All writes after revision 1 are lost")
 }
 
@@ -274,15 +273,6 @@ func TestJoinWarnsOfAMissingBackup(t *testing.T) {
 	j.Console = &said
 	j.warnOfMissingBackup(map[string]string{backupOption: "file:///a,s3://b/c"})
 	testkit.Contains(t, said.String(), `backup = ["file:///a", "s3://b/c"]`)
-}
-
-func TestSourceFromBeforeAnEarlierRestoreIsRecognized(t *testing.T) {
-	const current = "s3://b/kvd-restored-20270102T030405Z"
-	for source, want := range map[string]string{"s3://b/kvd/": current, "s3://b/kvd-restored-20260102T030405Z": current, current: "", "s3://b/a": ""} {
-		if got := newerTarget(source, []string{current}); got != want {
-			t.Errorf("for %s, got %q, want %q", source, got, want)
-		}
-	}
 }
 
 // racingMember drops its first membership change, as raft does while another one is pending.

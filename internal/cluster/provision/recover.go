@@ -106,12 +106,12 @@ func (r *recovery) checkSurvivor(ctx context.Context) error {
 
 func (r *recovery) observeSurvivor(ctx context.Context, l localState) recoveryFacts {
 	f := recoveryFacts{local: l}
-	if f.isSoleMember() && l.damage == nil {
+	if f.isRecovered() {
 		return f
 	}
 	f = r.observe(ctx, l, nil)
 	if len(f.others.Live()) == 0 {
-		f.backups = r.watchBackups(ctx, l, r.config.Backup.Targets, r.config.Backup.KeyFile, l.cluster.String())
+		f.backups = r.watchOwnBackups(ctx, l)
 	}
 	return f
 }
@@ -157,12 +157,17 @@ func (r *recovery) run(ctx context.Context) error {
 	return err
 }
 
-func (r *recovery) mustRestart() bool { return !r.isSoleMember() || r.config.hasChanges() }
+func (r *recovery) mustRestart() bool { return !r.isRecovered() || r.config.hasChanges() }
 
 func (r *recovery) confirm(ctx context.Context) error {
-	if r.isSoleMember() {
+	switch {
+	case r.local.isPending:
+		r.Printf("This host has the restored cluster %s, which has not started yet.", r.local.cluster)
+		r.showOthers()
+		r.Printf("This command lets it start. Any writes that the earlier members have accepted since the restore are left behind.")
+	case r.isSoleMember():
 		r.Printf("This host already has the only member of cluster %s.", r.local.cluster)
-	} else {
+	default:
 		r.showPlan()
 	}
 	if r.hasCorruptAlarm(ctx, r.local) {
@@ -184,10 +189,10 @@ func (r *recovery) showPlan() {
 	r.Printf("Cluster %s has no quorum.\n  this member: its log ends at %s", r.local.cluster, r.local.log)
 	r.showOthers()
 	r.Printf("This command will:\n  - restart this member as the only member of the cluster, with its whole log\n" +
-		"  - remove all other members; those that still run will exit, and their hosts must join again")
+		"  - remove all other members; those that still run will exit, and their hosts must join again\n" +
+		"  - raise the revision and compact the history, so that clients that watch keys read them again")
 	r.Printf("Writes that the other members committed without this one are lost. If a stopped member still has its\n" +
 		"data, cancel and start it, or run this command on its host to see where its log ends.")
-	r.Printf("If writes are lost, their revisions are used again, so restart the clients that watch or cache keys.")
 	r.Printf(splitBrainWarning)
 	r.warnOfNewerBackup()
 }
@@ -230,17 +235,23 @@ func (r *recovery) prepareStart(ctx context.Context) error {
 func (r *recovery) startAsSoleMember(ctx context.Context) error {
 	paths := r.data.layout.Paths()
 	switch {
-	case r.isSoleMember():
+	case r.isRecovered():
 		return r.startService(ctx)
-	case !r.options.NoStart:
+	case !r.options.NoStart && !r.local.isPending: // A restored member must keep its request even if the start fails.
 		return paths.RequestForceDuring(func() error { return r.startService(ctx) }, r.ownURLs...)
 	}
 	if err := paths.RequestForce(r.ownURLs...); err != nil {
 		return withRepeatHint(err)
 	}
-	r.Printf("The recovery takes effect at the member's next start. If the other members return before then, delete %s,\n"+
-		"or that start may discard their writes.", paths.ForceRequest())
-	return nil
+	r.showRequestLifetime()
+	return r.startService(ctx)
+}
+
+func (r *recovery) showRequestLifetime() {
+	if r.options.NoStart {
+		r.Printf("The recovery takes effect if the member starts within %.0f minutes. After that, run this command again.",
+			bootstrap.RequestLifetime.Minutes())
+	}
 }
 
 // stopMember stops the service and its sockets, which would start it again.

@@ -9,13 +9,10 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"time"
 
 	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
-	"kvd/internal/backup/target"
 	"kvd/internal/base/bounded"
-	"kvd/internal/base/pemfile"
 	"kvd/internal/base/prose"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
@@ -43,7 +40,6 @@ type Source struct {
 	// backup to catch up with that cluster.
 	Fetch   func(ctx context.Context, scratch string, running RunningRevision) (Fetched, error)
 	Replace member.ClusterID // the running cluster that the user wants to replace; 0 if none
-	Bump    uint64           // added to the revision
 	Files   offline.Options
 }
 
@@ -60,10 +56,13 @@ func (s Source) record() string { return fmt.Sprintf("%q %q %s\n", s.Name, s.Sel
 // restoration runs "kvd cluster recover --from".
 type restoration struct {
 	*recovery
-	source  Source
-	fresh   bool    // the host has no cluster settings or has lost its certificates, so it gets a new CA
-	fetched Fetched // zero until the source has been read
-	backup  backupMove
+	source Source
+	fresh  bool // the host has no cluster settings or has lost its certificates, so it gets a new CA
+	isCopy bool // the cluster that has written the source is known to be running
+
+	// These are zero until the source has been read.
+	fetched  Fetched
+	contents offline.Contents
 }
 
 // PlanRestore plans "kvd cluster recover --from". Apply reads and verifies the source before it asks
@@ -91,29 +90,27 @@ func (r *restoration) plan(ctx context.Context) (action, error) {
 	}
 	// The file is missing unless this command restored the member.
 	done, _ := bounded.ReadFile(filepath.Join(r.data.layout.Paths().Member, restoredFile))
-	if string(done) == r.source.record() && r.local.id != 0 {
-		text := fmt.Sprintf("this command has already restored %s as cluster %s; "+
-			"to discard that cluster and restore again, use --replace=%[2]s", r.source.Name, r.local.cluster)
-		if newer := r.newerBackup(ctx); newer != "" {
-			text += fmt.Sprintf("; that loses the writes since then, which are in %s; to keep them, run %s",
-				target.DisplayURL(newer), r.restoreCommand(newer))
-		}
-		if !r.isSoleMember() || r.local.damage != nil {
-			return nil, errors.New("nothing was changed: " + text)
-		}
+	isRepeated := string(done) == r.source.record() && r.local.id != 0
+	text := fmt.Sprintf("this command has already restored %s as cluster %s; "+
+		"to discard that cluster and restore again, use --replace=%[2]s", r.source.Name, r.local.cluster)
+	switch {
+	case isRepeated && r.isSoleMember() && r.local.damage == nil:
 		if err := r.checkSourceUnchanged(ctx); err != nil {
 			return nil, fmt.Errorf(`nothing was changed: %w, and %s; to continue with that cluster as it is, `+
 				`run "kvd cluster recover" without --from`, err, text)
 		}
 		r.Printf("Note: %s. Nothing is restored now.", text)
-		return r.resume, nil
+		return r.recovery.run, nil
+	// The end of a backup includes the writes of the cluster that has continued it, so a second disaster needs no other command.
+	case isRepeated && r.source.End == nil:
+		return nil, errors.New("nothing was changed: " + text)
 	}
 	dir := r.data.layout.Paths().Member
 	if info, err := os.Lstat(dir); err == nil && (!info.IsDir() || datadir.IsMountPoint(dir)) {
 		return nil, fmt.Errorf("nothing was changed: %s is a link or a mount point, which a restore cannot replace; "+
 			"set data-dir to a directory on that disk", dir)
 	}
-	return r.run, r.checkOldCluster(ctx, nil)
+	return r.run, r.checkOldCluster(ctx)
 }
 
 // planSettings plans the settings of a host that has never been set up, and otherwise a change of
@@ -193,7 +190,8 @@ func (r *restoration) run(ctx context.Context) error {
 				r.source.Name, err), r.data.path)
 		}
 		r.fetched = fetched
-		return r.steps(ctx, contents).Run(ctx)
+		r.contents = contents
+		return r.steps().Run(ctx)
 	})
 	if err == nil { // The member may need the space of the scratch directory.
 		err = r.startService(ctx)
@@ -205,20 +203,19 @@ func (r *restoration) run(ctx context.Context) error {
 }
 
 // steps returns the steps that put the fetched source in place of the local member.
-func (r *restoration) steps(ctx context.Context, contents offline.Contents) recoverySteps {
+func (r *restoration) steps() recoverySteps {
 	return recoverySteps{
 		Observe: func(ctx context.Context) (recoveryFacts, error) {
 			l, err := r.readLocalState(ctx)
 			if err != nil {
 				return recoveryFacts{}, err
 			}
-			return r.observeOldCluster(ctx, l, remoteMembers(contents.Members)), nil
+			return r.observeOldCluster(ctx, l), nil
 		},
 		Decide: func(f recoveryFacts) (recoveryFacts, error) { return f, f.withMemberState(r.decide(f)) },
 		Confirm: func(f recoveryFacts) (bool, error) {
 			r.recoveryFacts = f
-			r.backup = r.planBackup(time.Now())
-			r.showPlan(ctx, contents)
+			r.showPlan()
 			return true, r.Confirm()
 		},
 		Covers: func(approved, current recoveryFacts) bool {
@@ -233,12 +230,11 @@ func (r *restoration) steps(ctx context.Context, contents offline.Contents) reco
 			// A host that has removed all other members needs no check, because no second host can have
 			// done the same.
 			if !f.removesOthers() {
-				check := func(ctx context.Context) error { return r.checkOldCluster(ctx, remoteMembers(contents.Members)) }
-				if err := r.checkAgain(ctx, check); err != nil {
+				if err := r.checkAgain(ctx, r.checkOldCluster); err != nil {
 					return err
 				}
 			}
-			if err := r.replace(ctx, r.fetched.Path, contents); err != nil {
+			if err := r.replace(ctx); err != nil {
 				return withRepeatHint(err)
 			}
 			return nil
@@ -283,8 +279,8 @@ func (r *restoration) checkSpace(source offline.Status) error {
 	return nil
 }
 
-func (r *restoration) showPlan(ctx context.Context, contents offline.Contents) {
-	r.showSource(ctx, contents)
+func (r *restoration) showPlan() {
+	r.showSource()
 	if len(r.others) > 0 {
 		r.Printf("The other hosts:")
 		r.showOthers()
@@ -300,12 +296,15 @@ func (r *restoration) showPlan(ctx context.Context, contents offline.Contents) {
 	if r.data.has("member") {
 		r.Printf("  - %smove this host's data aside to %s…", stop, filepath.Join(r.data.path, bootstrap.AsidePrefix))
 	}
-	revision := max(contents.Revision, restore.FirstRevision)
+	revision := max(r.contents.Revision, restore.FirstRevision)
 	r.Printf("  - restore revision %d as a new single-member cluster%s", revision, start)
 	if r.createsCA() {
 		r.Printf("  - create a new CA, so that clients need new certificates")
 	}
-	r.backup.show(r)
+	if !r.replacesSource() {
+		r.Printf("  - leave the source's cluster alone: the result is a copy, and does not replace it")
+	}
+	r.showBackup()
 	r.Printf("All writes after revision %d are lost, including changes to users and roles.", revision)
 	if !r.removesOthers() && r.others.Any(survey.Member.IsDown) {
 		r.Printf(splitBrainWarning)
@@ -321,7 +320,7 @@ func (r *restoration) stopOldCluster(ctx context.Context) error {
 	if r.removesOthers() && r.options.NoStart { // stopMember would fail, but only after the others are removed.
 		return errors.New("the member is running; with --no-start, stop it first, and stop kvd on the other hosts too")
 	}
-	if err := r.backup.prepare(ctx, r.setup); err != nil {
+	if err := r.checkAdoption(); err != nil {
 		return err
 	}
 	if r.removesOthers() {
@@ -332,35 +331,15 @@ func (r *restoration) stopOldCluster(ctx context.Context) error {
 	return r.stopMember(ctx)
 }
 
-// formerMembers returns the members that the restored cluster records as removed.
-func (r *restoration) formerMembers(source offline.Contents) []member.ID {
-	// With a new CA, the old hosts can recognize the new cluster as the successor of theirs only by
-	// finding their own IDs among its removed members.
-	if r.createsCA() {
-		return survey.MembersOf(source.Members).IDs()
-	}
-	certificate, _ := pemfile.Read(r.config.PeerTLS.CertFile) // A new host has none.
-	own := pki.MemberIn(certificate)
-	if hasBuiltinCA := own != 0 || r.data.has(pki.KeysFile); !hasBuiltinCA {
-		return nil
-	}
-	// The certificates of removed hosts stay rejected, unless the operator restores on such a host.
-	return slices.DeleteFunc(slices.Clone(source.Removed), func(id member.ID) bool { return id == own })
-}
-
 // replace puts the restored member in place of the old one. The cluster settings are written first, so
-// that a start after an interruption does not bootstrap an empty cluster. The backup target changes
-// only once the new member is complete, so that the old member can resume its backup after a failed
-// restore. Putting the member in place comes last, so that a restored member always has both its
-// backup target and its restoredFile.
-func (r *restoration) replace(ctx context.Context, path string, contents offline.Contents) error {
-	former := r.formerMembers(contents)
+// that a start after an interruption does not bootstrap an empty cluster. Putting the member in place
+// comes last, so that a restored member always has its backup target, its request and its restoredFile.
+func (r *restoration) replace(ctx context.Context) error {
+	succession := r.succession()
 	if err := r.writeSettings(ctx); err != nil {
 		return err
 	}
-	// Clients of the old cluster, which may itself have been restored, must not see the revision
-	// decrease.
-	bump := r.source.Bump + uint64(max(r.highestRevision(ctx)-contents.Revision, 0))
+	highest := max(r.highestRevision(ctx), r.fetched.Highest)
 	if err := r.setAside(); err != nil { // The certificates stay.
 		return err
 	}
@@ -379,17 +358,18 @@ func (r *restoration) replace(ctx context.Context, path string, contents offline
 		if err := r.data.Write(filepath.Join(dir, restoredRevisionFile), fmt.Append(nil, r.fetched.End)); err != nil {
 			return err
 		}
-		return r.backup.commit(ctx, r.setup)
+		return r.adoptSource(ctx)
 	}
-	job := &offline.Restore{Snapshot: path, Member: as, Bump: bump, Unverified: true, Former: former, Staged: staged}
+	job := &offline.Restore{
+		Snapshot: r.fetched.Path, Member: as, FromClock: true, Highest: highest, Unverified: true, Staged: staged,
+		Succession: func(offline.Contents) bootstrap.Succession { return succession },
+	}
 	made, err := job.Run(ctx, r.source.Files)
 	if err != nil {
 		return err
 	}
-	r.Printf("Restored cluster %s. Clients see revision %d, and all earlier revisions as compacted.", made.Cluster, made.Revision)
-	if r.hasBackupVariable() {
-		r.backup.askForBackupVariable(r)
-	}
+	r.Printf("Restored cluster %s. Its revision is higher than any earlier one, so clients that watch keys read them again.", made.Cluster)
+	r.showRequestLifetime()
 	return nil
 }
 

@@ -37,7 +37,9 @@ type localState struct {
 	removed []member.ID
 	log     peer.LogEnd
 	running bool
-	damage  error // why the data is unusable; nil if it is intact or absent
+	// isPending is true if the member has been restored, but has not started since.
+	isPending bool
+	damage    error // why the data is unusable; nil if it is intact or absent
 }
 
 func (l localState) report() member.Report {
@@ -59,9 +61,7 @@ type recoveryFacts struct {
 	localQuorum error    // nil if the local member is known to have no quorum with other members
 	backups     []backupEnd
 
-	// These are set only for a restore.
-	newestData  revisionHolder
-	laterBackup string // see restoration.newerBackup
+	newerData dataHolder // set only for a restore
 
 	howToStart, dataDir, howToJoin string // for messages
 }
@@ -69,6 +69,10 @@ type recoveryFacts struct {
 // observe surveys the members that this host knows, and the given ones.
 func (r *recovery) observe(ctx context.Context, l localState, more []member.Member) recoveryFacts {
 	f := recoveryFacts{local: l, howToStart: r.startAdvice(), howToJoin: r.joinAdvice(l), dataDir: r.data.path}
+	if l.isPending {
+		record, _ := r.data.layout.Paths().ReadRecovery() // zero on error
+		more = slices.Concat(record.Members(), more)
+	}
 	if len(l.members) == 0 { // initial-cluster may list hosts that have left, and now belong to other clusters.
 		more = slices.Concat(r.configuredMembers(), more)
 	}
@@ -101,6 +105,11 @@ func (f recoveryFacts) isSoleMember() bool {
 	return len(f.local.members) == 1 && f.local.members[0].ID == f.local.id
 }
 
+// isRecovered reports whether the local member needs no recovery.
+func (f recoveryFacts) isRecovered() bool {
+	return f.isSoleMember() && f.local.damage == nil && !f.local.isPending
+}
+
 // covers reports whether a plan that was approved on these facts gives up no more on the current ones.
 func (f recoveryFacts) covers(current recoveryFacts) bool {
 	isNew := func(m member.Member) bool {
@@ -125,7 +134,7 @@ func (f recoveryFacts) withMemberState(err error) error {
 // decideRecovery returns the reason why the local member must not become the only member, if any.
 func (f recoveryFacts) decideRecovery() error {
 	l := f.local
-	if f.isSoleMember() && l.damage == nil {
+	if f.isRecovered() {
 		return nil
 	}
 	self := survey.Observer{Cluster: l.cluster, ID: l.id, Members: l.members}
@@ -140,6 +149,7 @@ func (f recoveryFacts) decideRecovery() error {
 		return f.errUnknown(s)
 	case !l.isIntactMemberOf(l.report()):
 		return f.errNoData()
+	case l.isPending:
 	case objection == survey.HasContinued:
 		return fmt.Errorf(`nothing was changed: the cluster of %s has continued without this member; `+
 			`run "kvd cluster recover" on that host, or stop kvd there to give up its writes`, s)
@@ -191,6 +201,8 @@ func (s setup) readLocalState(ctx context.Context) (l localState, err error) {
 		l.members = old.Members
 		l.removed = old.Removed
 		l.damage = errors.Join(old.Errors...)
+		record, _ := paths.ReadRecovery() // zero on error
+		l.isPending = record.Restored && len(l.members) == 1 && vfs.Exists(paths.ForceRequest())
 	}
 	l.damage = cmp.Or(l.damage, daemon.CheckNotSuperseded(s.config.Config))
 	if id, err := wal.IdentityOf(paths.Log); err == nil {

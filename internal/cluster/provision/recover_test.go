@@ -32,22 +32,6 @@ import (
 	"kvd/internal/testkit/memstore"
 )
 
-func TestRestoredClusterGetsNewBackupTargetsAndJoiningHostsFollow(t *testing.T) {
-	dir := "file://" + t.TempDir() + "/kvd"
-	original := []string{dir, "s3://bucket/kvd/?region=r", "s3://bucket"}
-	first := newBackupMove(original, time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)).to
-	second := newBackupMove(first, time.Date(2027, 1, 2, 3, 4, 5, 0, time.UTC)).to
-	want := []string{dir + "-restored-20270102T030405Z", "s3://bucket/kvd-restored-20270102T030405Z?region=r", "s3://bucket/restored-20270102T030405Z"}
-	for _, got := range [][]string{second, movedTargets(original, second), movedTargets(first, second)} {
-		if !slices.Equal(got, want) {
-			t.Errorf("got %q, want %q", got, want)
-		}
-	}
-	if own := []string{"s3://elsewhere/kvd"}; !slices.Equal(movedTargets(own, second), own) {
-		t.Error("an unrelated target has moved")
-	}
-}
-
 func TestRevisionOfEtcdMemberIsReadFromHashResponse(t *testing.T) {
 	etcd := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path != "/members/hashkv" {
@@ -122,7 +106,7 @@ func holdData(t *testing.T, s setup) {
 func TestOnlyAnUploadByALivingLeaderCountsAsGrowth(t *testing.T) {
 	local := localState{cluster: 7, log: peer.LogEnd{Index: 10}}
 	end := func(index uint64, second int64) backupEnd {
-		return backupEnd{cluster: "7", log: peer.LogEnd{Index: index}, uploaded: time.Unix(second, 0)}
+		return backupEnd{cluster: 7, log: peer.LogEnd{Index: index}, uploaded: time.Unix(second, 0)}
 	}
 	for name, c := range map[string]struct {
 		before, now backupEnd
@@ -293,17 +277,4 @@ func TestRecoveryActsOnlyOnPresentEvidence(t *testing.T) {
 			}
 		})
 	}
-}
-
-// A member never creates the root of its target.
-func TestNewBackupDirectoryIsCreatedInsideAMountedTarget(t *testing.T) {
-	old := t.TempDir()
-	dir := filepath.Join(old, "restored-20270102T030405Z")
-	testkit.Must(t, makeBackupDir(t.Context(), service{}, dir, old))
-	if _, err := os.Stat(dir); err == nil {
-		t.Error("the directory was created on storage that is not mounted")
-	}
-	testkit.Must(t, os.WriteFile(filepath.Join(old, "kvd-backup.json"), nil, 0o600))
-	testkit.Must(t, makeBackupDir(t.Context(), service{}, dir, old))
-	testkit.Value(os.Stat(dir))(t)
 }

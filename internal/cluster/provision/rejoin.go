@@ -78,9 +78,6 @@ type rejoin struct {
 	// mayLeave returns an error if the cluster of the local data is still in use. next holds the
 	// members of the cluster to join. It may be nil.
 	mayLeave func(ctx context.Context, next []member.Member) error
-	// followBackup adopts the backup targets of a restored cluster, and reports whether it did. It
-	// may be nil.
-	followBackup func(ctx context.Context, members []member.Member) bool
 }
 
 func (r *rejoin) run(ctx context.Context) error {
@@ -205,12 +202,6 @@ func (r *rejoin) apply(ctx context.Context, p rejoinPlan) error {
 	}
 	if err := r.setDataAside(); err != nil {
 		return err
-	}
-	followed := r.followBackup != nil && r.followBackup(ctx, all)
-	if p.foreign && len(r.backup) > 0 && !followed {
-		r.Printf("Warning: this host's backup target is %s. A restored cluster has a new target. "+
-			"If 'kvctl doctor' reports that the members differ, "+
-			"copy the backup option from the restored host, and restart this member.", strings.Join(r.backup, ","))
 	}
 	if r.service == nil {
 		return nil

@@ -44,12 +44,11 @@ type RejoinOptions struct {
 // the member must be stopped. Unless o.Yes is set, Rejoin calls confirm before the first change.
 func Rejoin(ctx context.Context, c *config.Config, o RejoinOptions, out Printer, confirm func() (bool, error)) error {
 	r := &rejoin{
-		Printer: out, options: o, backup: c.Backup.Targets, maxLearners: c.Cluster.MaxLearners, autopilot: c.Healing.Autopilot,
+		Printer: out, options: o, maxLearners: c.Cluster.MaxLearners, autopilot: c.Healing.Autopilot,
 		spare: c.Healing.Spare, tieBreaker: c.Healing.LeaderPriority == 0,
 		dataDir: c.Member.DataDir, walDir: c.Member.WALDir, confirmed: confirm, now: time.Now,
 		local: localMember{socket: c.Listen.Local},
 	}
-	r.followBackup = func(ctx context.Context, all []member.Member) bool { return r.followBackupOf(ctx, c, all) }
 	r.mayLeave = func(ctx context.Context, next []member.Member) error {
 		local := localState{id: r.old.ID, cluster: r.old.Cluster, members: r.old.Members, running: r.running}
 		return partialSetup(c).checkMayLeave(ctx, local, next)

@@ -22,7 +22,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"kvd/internal/base/bounded"
-	"kvd/internal/base/shell"
 	"kvd/internal/doctor"
 )
 
@@ -156,9 +155,9 @@ func PendingRecoveries(ctx context.Context, o *Options) (findings []doctor.Findi
 		if request, err := os.Stat(path); err == nil {
 			findings = append(findings, doctor.Finding{
 				Severity: doctor.Warning, Check: "recovery",
-				Found: fmt.Sprintf("a recovery has been pending on this host since %s; when the member starts, "+
-					"it may remove all other members", request.ModTime().Format(time.RFC3339)),
-				Remedy: "To finish it, run `kvd cluster recover` again. To cancel it, run `rm " + shell.Quote(path) + "`.",
+				Found: fmt.Sprintf("a recovery was prepared on this host at %s, but the member has not started since",
+					request.ModTime().Format(time.RFC3339)),
+				Remedy: "To finish it, run `kvd cluster recover` again. Otherwise it expires 15 minutes after that time.",
 			})
 		}
 	}

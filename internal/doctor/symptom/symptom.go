@@ -38,6 +38,9 @@ const (
 	VoterMissing   Kind = "voter-missing"   // a voter was removed, and its replacement does not vote yet
 	RestartBlocked Kind = "restart-blocked" // any other such state, which may be intended
 
+	// A member from before a recovery or a restore has writes that the cluster lacks. This symptom is only reported.
+	WritesLeftBehind Kind = "writes-left-behind"
+
 	// The member gave up leadership within the last five minutes, for the reason in the name.
 	ResignedCommitStalled Kind = "resigned-commit-stalled"
 	ResignedHungDisk      Kind = "resigned-hung-disk"
@@ -62,11 +65,16 @@ const HashesMissingRemedy = "compact less often (auto-compaction-retention, or k
 	"remove any compaction-sleep-interval or compaction-batch-limit that slows compaction down, " +
 	"or give the member enough memory to cache its database"
 
+// WritesLeftBehindRemedy is the remedy for WritesLeftBehind, in the log and in doctor.
+const WritesLeftBehindRemedy = `to keep them, see "Writes that were left behind" in the disaster recovery guide; to give them up, ` +
+	`rejoin that host, or run "kvctl member remove ID" with that member's ID on the host that reports it`
+
 // Kinds returns all kinds, causes before their consequences.
 func Kinds() []Kind {
 	return []Kind{
 		WALHung, DatabaseHung, ApplyStalled, CommitStalled, NotReceiving, WALOutlier,
 		DiskSpaceLow, InodesLow, PeerUnresolved, CheckFailed, PeerDialsFail, SnapshotsFail, VoterMissing, RestartBlocked,
+		WritesLeftBehind,
 		WALSlow, DatabaseSlow, CPUStarved,
 		ResignedCommitStalled, ResignedHungDisk, ResignedApplyStalled, FrequentElections,
 		WatchersLag, VolumeUnused, LoopbackOnly, HashesMissing,

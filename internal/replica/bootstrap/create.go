@@ -42,8 +42,10 @@ func (m *Member) create(ctx context.Context, o *Options, ident *identity) (err e
 	if err := ctx.Err(); err != nil {
 		return err
 	}
-	if err := os.Remove(filepath.Join(o.Paths().Own, recoveryFile)); err != nil && !errors.Is(err, os.ErrNotExist) {
-		return fmt.Errorf("delete the record of an earlier member's recovery: %w", err)
+	for _, name := range []string{recoveryFile, QuorumPeriodsFile} {
+		if err := os.Remove(filepath.Join(o.Paths().Own, name)); err != nil && !errors.Is(err, os.ErrNotExist) {
+			return fmt.Errorf("delete the record of an earlier member: %w", err)
+		}
 	}
 	m.ID = ident.self
 	m.Cluster = ident.cluster

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/cluster/survey"
+	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/store"
 	"kvd/internal/storage/wal"
@@ -61,7 +62,7 @@ func (m *Member) forceNew(ctx context.Context, o *Options, mayBeCopy bool) error
 		err = m.paths.WriteRecovery(Recovery{})
 	} else {
 		others := slices.DeleteFunc(slices.Sorted(maps.Keys(votes)), func(id member.ID) bool { return id == m.ID })
-		err = m.paths.recordRecovery(m.Log, members, others)
+		err = m.recordRecovery(members, others)
 	}
 	if err != nil {
 		return fmt.Errorf("record the former members: %w", err)
@@ -99,16 +100,20 @@ func (m *Member) checkMayForce(
 
 // recordRecovery adds members to the Recovery. It takes their URLs from the
 // database and from the WAL, which may be ahead of it.
-func (p Paths) recordRecovery(log *wal.Log, stored *member.Members, former []member.ID) error {
+func (m *Member) recordRecovery(stored *member.Members, former []member.ID) error {
 	urls := map[member.ID][]string{}
 	for _, other := range stored.Members() {
 		urls[other.ID] = other.PeerURLs
 	}
-	last, err := log.LastIndex()
+	last, err := m.Log.LastIndex()
 	if err != nil {
 		return err
 	}
-	err = eachEntry(log, last, func(e *raftpb.Entry) error {
+	term, err := m.Log.Term(last)
+	if err != nil {
+		return err
+	}
+	err = eachEntry(m.Log, last, func(e *raftpb.Entry) error {
 		if c, ok := parseChange(e); ok && len(c.Member.PeerURLs) > 0 {
 			urls[c.ID] = c.Member.PeerURLs
 		}
@@ -117,15 +122,20 @@ func (p Paths) recordRecovery(log *wal.Log, stored *member.Members, former []mem
 	if err != nil {
 		return err
 	}
-	r, _ := p.ReadRecovery() // A damaged record must not prevent a recovery.
+	earlier, _ := m.paths.ReadRecovery() // A damaged record must not prevent a recovery.
+	r := Recovery{Time: time.Now(), Kept: peer.Extent{Cluster: m.Cluster, Log: peer.LogEnd{Term: term, Index: last}}}
+	for _, other := range earlier.Former {
+		if !slices.Contains(former, other.ID) { // The members of an earlier recovery may still return.
+			other.Kept = cmp.Or(other.Kept, earlier.Kept)
+			r.Former = append(r.Former, other)
+			r.Time = earlier.Time
+		}
+	}
 	for _, id := range former {
-		r.Former = slices.DeleteFunc(r.Former, func(m member.Member) bool { return m.ID == id })
-		r.Former = append(r.Former, member.Member{ID: id, PeerURLs: urls[id]})
+		known, _ := stored.Member(id)
+		r.Former = append(r.Former, FormerMember{Member: member.Member{ID: id, Name: known.Name, PeerURLs: urls[id]}})
 	}
-	if len(r.Former) == len(former) { // Otherwise, the members of an earlier recovery may still return.
-		r.Time = time.Now()
-	}
-	return p.WriteRecovery(Recovery{Former: r.Former, Time: r.Time})
+	return m.paths.WriteRecovery(r)
 }
 
 // finalConfiguration returns the membership at the end of the WAL, as configuration does. An

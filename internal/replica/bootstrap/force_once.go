@@ -3,7 +3,6 @@ package bootstrap
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
@@ -29,51 +28,14 @@ import (
 const (
 	forcedFile  = "forced"     // while it exists, ForceNew is ignored
 	requestFile = "force-next" // see RequestForce; the next start removes it
-	// recoveryFile holds a Recovery.
-	recoveryFile = "recovery.json"
 )
 
-// Recovery records the members that forceNew has removed. They may only have been cut off, so the
-// member keeps looking for them.
-type Recovery struct {
-	Former []member.Member `json:"former-members"`
-	Time   time.Time       `json:"time,omitzero"` // when the first of them was removed; a stored record may lack it
-	// With the built-in CA, these are the member's peer certificate chain and its trusted CAs at the
-	// time of the recovery. The former members accept no certificate from a new CA.
-	Certificate [][]byte `json:"certificate,omitempty"`
-	CAs         []byte   `json:"cas,omitempty"`
-}
+// RequestLifetime is how long a request of "kvd cluster recover" stays valid. The earlier members may have
+// returned and accepted writes since, which a start cannot see if they are down again.
+const RequestLifetime = 15 * time.Minute
 
-// ReadRecovery returns the record of the member's recovery, which is empty if there is none.
-func (p Paths) ReadRecovery() (r Recovery, err error) {
-	text, err := bounded.ReadFile(filepath.Join(p.Own, recoveryFile))
-	if errors.Is(err, os.ErrNotExist) {
-		return r, nil
-	}
-	if err == nil {
-		err = json.Unmarshal(text, &r)
-	}
-	return r, err
-}
-
-// Recovered reports whether the member has a record of a recovery, even a damaged one.
-func (m *Member) Recovered() bool {
-	_, err := os.Stat(filepath.Join(m.paths.Own, recoveryFile))
-	return !errors.Is(err, os.ErrNotExist)
-}
-
-// WriteRecovery stores the record. It is kept when no former member remains, because their cluster may
-// have replaced them.
-func (p Paths) WriteRecovery(r Recovery) error {
-	text, err := json.Marshal(r)
-	if err != nil {
-		return err
-	}
-	return atomicfile.Write(filepath.Join(p.Own, recoveryFile), text, atomicfile.Options{Mode: 0o600})
-}
-
-// RequestForce asks the next start of the stopped member to force a new cluster, whatever its options. ownURLs are
-// other members' peer URLs that are known to lead to this host.
+// RequestForce asks the next start of the stopped member to force a new cluster and to raise its revision, whatever
+// its options. ownURLs are other members' peer URLs that are known to lead to this host.
 func (p Paths) RequestForce(ownURLs ...string) error {
 	dir, err := datadir.Open(p.Member)
 	if err != nil {
@@ -127,6 +89,14 @@ func (p Paths) readRequest() (ownURLs []string, _ error) {
 		return nil, err
 	}
 	defer file.Close()
+	info, err := file.Stat()
+	if err != nil {
+		return nil, err
+	}
+	if time.Since(info.ModTime()).Abs() > RequestLifetime { // The clock may have been set back.
+		return nil, fmt.Errorf("%w: it was confirmed at %s, and expires after %.0f minutes",
+			errOutdatedRequest, info.ModTime().UTC().Format(time.RFC3339), RequestLifetime.Minutes())
+	}
 	isLocked := errors.Is(unix.Flock(int(file.Fd()), unix.LOCK_SH|unix.LOCK_NB), unix.EWOULDBLOCK)
 	text, err := bounded.ReadAll(file, bounded.FileBytes)
 	urls, needsLock := strings.CutSuffix(string(text), whileLocked)
@@ -152,13 +122,52 @@ func (m *Member) forceIfAsked(ctx context.Context, o *Options) error {
 	if err != nil {
 		return err
 	}
-	err = m.forceNew(ctx, o, false)
-	if errors.Is(err, errOutdatedRequest) {
-		o.Logger.Warn("'kvd cluster recover' is canceled; if the cluster does not regain quorum, run it again", "error", err)
-	} else if err != nil {
+	if m.Restored && len(m.Log.Start().ConfState.GetVoters()) == 1 {
+		err = m.checkRestoreRequest(ctx, o)
+	} else {
+		err = m.forceNew(ctx, o, false)
+		if errors.Is(err, errOutdatedRequest) {
+			o.Logger.Warn("'kvd cluster recover' is canceled; if the cluster does not regain quorum, run it again", "error", err)
+			return o.Paths().removeMarker(requestFile)
+		}
+	}
+	if err != nil {
 		return err
 	}
+	if err := m.raiseRevision(ctx, o); err != nil {
+		return fmt.Errorf("raise the revision for the recovery: %w", err)
+	}
 	return o.Paths().removeMarker(requestFile)
+}
+
+// checkRestoreRequest fails the first start of a restored member if its request has expired, or if the earlier
+// members have regained quorum. Unlike a member that is to be recovered, it has no cluster to return to.
+func (m *Member) checkRestoreRequest(ctx context.Context, o *Options) error {
+	ownURLs, err := o.Paths().readRequest()
+	if errors.Is(err, errOutdatedRequest) {
+		return &unconfirmedError{err}
+	}
+	if err != nil {
+		return err
+	}
+	o.Progress("asking the earlier members whether a restore is still needed")
+	r, _ := m.paths.ReadRecovery() // The member warns of a damaged record later.
+	self := survey.Observer{URLs: slices.Concat(ownURLs, o.Advertised)}
+	if live := survey.Hosts(ctx, o.Peers, self, r.Members()).Live(); len(live) > 0 {
+		return &unconfirmedError{fmt.Errorf("%s %s", live[0], survey.IsLive)}
+	}
+	return ctx.Err()
+}
+
+// unconfirmedError means that a restored member must not start until the operator has decided again.
+type unconfirmedError struct{ reason error }
+
+// Is matches ErrCluster, because a restart would fail again.
+func (e *unconfirmedError) Is(kind error) bool { return kind == ErrCluster }
+
+func (e *unconfirmedError) Error() string {
+	return fmt.Sprintf(`the restored member was not started, because %v; to confirm the restore, run "kvd cluster recover" again; `+
+		`to return this host to a running cluster, run "kvd member rejoin" (with the built-in CA, "kvd cluster join TOKEN")`, e.reason)
 }
 
 var errOutdatedRequest = errors.New("the request is outdated")
@@ -197,7 +206,7 @@ func (m *Member) checkRequest(ctx context.Context, o *Options, members member.Vi
 // database. Until the WAL is replayed, their leader could otherwise overwrite what this member has acknowledged.
 func (m *Member) resumeRecovery() error {
 	r, _ := m.paths.ReadRecovery() // The member warns of a damaged record later.
-	if m.Forced() || len(r.Former) == 0 {
+	if m.Forced() || len(r.Former) == 0 || r.Restored {
 		return nil
 	}
 	hard, _, err := m.Log.InitialState()
@@ -214,7 +223,7 @@ func (m *Member) resumeRecovery() error {
 		if e.GetType() != raftpb.EntryConfChange || proto.Unmarshal(e.GetData(), &c) != nil {
 			return nil
 		}
-		former, isFormer := member.Report{Members: r.Former}.Member(member.ID(c.GetNodeId()))
+		former, isFormer := member.Report{Members: r.Members()}.Member(member.ID(c.GetNodeId()))
 		if isFormer && c.GetType() == raftpb.ConfChangeRemoveNode && c.GetId() == 0 { // No request has asked for a forced removal.
 			unapplied[former.ID] = true
 		}

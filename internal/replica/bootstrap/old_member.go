@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"kvd/internal/replica/peer"
+	"kvd/internal/state"
 	"kvd/internal/state/member"
 	"kvd/internal/state/mvcc"
 	"kvd/internal/storage/datadir"
@@ -263,4 +264,14 @@ func (p Paths) LogEnd() (end peer.LogEnd, err error) {
 		return nil
 	})
 	return end, err
+}
+
+// HasWriteAfter reports whether the WAL has a client's write that a log with the given end lacks. It takes no lock.
+func (p Paths) HasWriteAfter(end peer.LogEnd) (found bool, err error) {
+	err = wal.Dump(p.Log, func(r wal.Record) error {
+		at := peer.LogEnd{Term: r.Entry.GetTerm(), Index: r.Entry.GetIndex()}
+		found = found || r.Kind == wal.KindEntry && at.Compare(end) > 0 && state.IsWrite(r.Entry)
+		return nil
+	})
+	return found, err
 }

@@ -62,6 +62,9 @@ func (m *Member) reopen(ctx context.Context, o *Options) error {
 	if err := m.forceIfAsked(ctx, o); err != nil {
 		return err
 	}
+	if err := m.recordRestoreTime(); err != nil {
+		return fmt.Errorf("record the time of the restore: %w", err)
+	}
 	if err := m.resumeRecovery(); err != nil {
 		return fmt.Errorf("look for the removals of a recovery: %w", err)
 	}

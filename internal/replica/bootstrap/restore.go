@@ -11,6 +11,7 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
+	"kvd/internal/base/atomicfile"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/datadir"
 	"kvd/internal/storage/store"
@@ -25,12 +26,21 @@ var ErrOccupied = errors.New("not empty")
 type Source struct {
 	Database *store.File  // all buckets except the membership are copied
 	Rows     *store.Batch // additional rows; may be nil
-	Former   []member.ID  // members of the old cluster that the new one records as removed
+	Succession
 	// Visit, if not nil, is called for every row before it is copied. An error aborts the restore.
 	Visit func(bucket store.Bucket, key, value []byte) error
 	// Staged, if not nil, is called when the member is complete but not yet in place. dir is the
 	// staging directory, relative to the data directory. An error aborts the restore.
 	Staged func(dir string) error
+}
+
+// Succession says which clusters and members a restored cluster replaces. The zero value replaces none.
+type Succession struct {
+	Removed      []member.ID // The restored members' own IDs are ignored here, and so is their cluster's below.
+	Predecessors []member.ClusterID
+	Recovery     *Recovery // may be nil
+	// Request makes the first start depend on a recent confirmation, as after Paths.RequestForce.
+	Request bool
 }
 
 // CreateFrom restores a snapshot into an empty data directory as a member of the initial cluster,
@@ -50,6 +60,9 @@ func CreateFrom(ctx context.Context, o Options, from Source) (_ member.ID, _ mem
 	err = b.createStages()
 	if err == nil {
 		err = b.buildFiles(ctx, from)
+	}
+	if err == nil {
+		err = b.member.Explain(b.writeRecords(from.Succession))
 	}
 	if err == nil && from.Staged != nil {
 		err = from.Staged(filepath.Base(b.paths.Member) + datadir.StageSuffix)
@@ -168,9 +181,13 @@ func (s *stagedRestore) buildFiles(ctx context.Context, from Source) error {
 		}
 		membership.Apply(c, rows)
 	}
-	for _, id := range from.Former {
-		membership.Apply(member.Change{Type: raftpb.ConfChangeRemoveNode, ID: id}, rows)
+	for _, id := range from.Removed {
+		if _, isRestored := membership.Member(id); !isRestored {
+			membership.Apply(member.Change{Type: raftpb.ConfChangeRemoveNode, ID: id}, rows)
+		}
 	}
+	isOwn := func(id member.ClusterID) bool { return id == s.as.cluster || id == 0 }
+	member.WritePredecessors(slices.DeleteFunc(slices.Clone(from.Predecessors), isOwn), rows)
 	last := uint64(len(s.as.changes))
 	err = from.Database.CopyInto(ctx, filepath.Join(snap, "db"), store.CopyOptions{
 		SkipRows: []store.Bucket{store.Members, store.MembersRemoved},
@@ -202,15 +219,24 @@ func (s *stagedRestore) buildWAL(dir, snap string, last uint64, membership *memb
 	if err := m.writeBootstrapEntries(s.as, s.as.changes[0].GetNodeId()); err != nil {
 		return err
 	}
-	conf := &raftpb.ConfState{Voters: membership.ConfState().GetVoters()} // etcd's restore also writes only the voters
-	err = wal.WriteSnap(snap, &raftpb.Snapshot{
-		Data:     membership.Tree(),
-		Metadata: &raftpb.SnapshotMetadata{Index: new(last), Term: new(uint64(1)), ConfState: conf},
-	})
-	if err != nil {
+	return markSnapshot(log, snap, store.ConsistentIndex{Index: last, Term: member.BootstrapTerm}, membership.View())
+}
+
+// writeRecords writes the files of a succession.
+func (s *stagedRestore) writeRecords(of Succession) error {
+	if of.Recovery == nil {
+		return nil
+	}
+	staged := Paths{Own: s.member.Path(filepath.Base(s.paths.Own))}
+	if err := os.Mkdir(staged.Own, datadir.Mode); err != nil {
 		return err
 	}
-	return log.MarkSnapshot(wal.Snapshot{Index: last, Term: 1, ConfState: conf})
+	if of.Request {
+		if err := atomicfile.Write(staged.ForceRequest(), nil, atomicfile.Options{}); err != nil {
+			return err
+		}
+	}
+	return staged.WriteRecovery(*of.Recovery)
 }
 
 // moveIntoPlace renames the staging directories. The WAL goes last, because its presence is what

@@ -87,6 +87,23 @@ func (i *identity) removed(id member.ID) bool {
 	return v != nil && v.Removed(id)
 }
 
+// replaces reports whether this member's cluster is the restored successor of a member of another cluster.
+func (i *identity) replaces(cluster member.ClusterID, id member.ID) bool {
+	v := i.view.Load()
+	if v == nil || cluster == i.cluster {
+		return false
+	}
+	// A snapshot does not name its cluster, so the recorded ID may be wrong.
+	return v.Succeeds(cluster) || len(v.Predecessors()) > 0 && v.Removed(id)
+}
+
+// isFromPredecessor reports whether a request comes from a member that this member's cluster replaces.
+func (i *identity) isFromPredecessor(r *http.Request) bool {
+	cluster, _ := member.ParseID(r.Header.Get(headerCluster)) // 0 on error, which matches no cluster
+	from, _ := member.ParseID(r.Header.Get(headerFrom))
+	return i.replaces(member.ClusterID(cluster), from)
+}
+
 // Reasons why a message is not delivered to raft.
 var (
 	errFromRemoved    = errors.New("cannot process message from removed member")

@@ -20,7 +20,7 @@ import (
 // SidePath is where two members that may be on different sides of a split brain exchange their Side.
 const SidePath = "/kvd/side"
 
-// Side describes a cluster that has quorum.
+// Side describes a cluster that has quorum. A member without quorum sets only Sender.
 type Side struct {
 	Cluster  member.ClusterID `json:"cluster"`
 	Members  []member.Member  `json:"members"`  // only IDs and names are sent
@@ -30,6 +30,29 @@ type Side struct {
 	Survivor member.ID   `json:"survivor,omitempty"`
 	Age      string      `json:"recovery-age,omitempty"`
 	Removed  []member.ID `json:"removed,omitempty"`
+
+	// Sender lets a successor tell whether an earlier member has writes that the successor lacks. It may be nil.
+	Sender *Sender `json:"sender,omitempty"`
+}
+
+// Sender describes a member and its data.
+type Sender struct {
+	Member member.Member `json:"member"`
+	Data   Extent        `json:"data"` // Its Log is the last write in the member's WAL.
+}
+
+// Extent says how far some data reaches into the history of a cluster. A zero field is unknown.
+type Extent struct {
+	Cluster  member.ClusterID `json:"cluster,omitempty"`
+	Revision int64            `json:"revision,omitempty"`
+	Log      LogEnd           `json:"log,omitzero"`
+}
+
+// Exceeds reports whether e has writes that kept lacks. Revisions only rise from a cluster to its successor, but
+// miss the entries that are not applied yet. Log positions cover those, but only within one cluster.
+func (e Extent) Exceeds(kept Extent) bool {
+	isSameLog := kept.Log != LogEnd{} && (kept.Cluster == 0 || kept.Cluster == e.Cluster)
+	return kept.Revision != 0 && e.Revision > kept.Revision || isSameLog && e.Log.Compare(kept.Log) > 0
 }
 
 // headerRecovered holds the RecoveryAge in the responses of a recovered member.
@@ -64,8 +87,8 @@ func WithRecoveryAge(recovered time.Time, next http.Handler) http.Handler {
 	})
 }
 
-// serveSide responds at SidePath. The request also counts as a removal report if it comes from a member
-// that this one cannot dial, as happens when the recovery has created a new CA.
+// serveSide responds at SidePath. The request also counts as a removal report if it comes from a successor that
+// this member cannot dial, because the successor has moved or has a new CA.
 func (t *Transport) serveSide(w http.ResponseWriter, r *http.Request) {
 	var theirs Side
 	text, err := t.queries.readBody(w, r)
@@ -73,25 +96,48 @@ func (t *Transport) serveSide(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "error reading body", http.StatusBadRequest)
 		return
 	}
-	if theirs.Cluster != t.options.Cluster {
+	if theirs.Sender != nil && !t.directory.certifies(r.TLS, theirs.Sender.Member.ID) {
+		theirs.Sender = nil
+	}
+	if !t.isRelated(theirs) {
 		http.Error(w, ErrMismatch.Error(), http.StatusPreconditionFailed)
 		return
 	}
-	sender := t.recipients.Load().peers[theirs.Survivor]
-	isDisconnectedPeer := sender != nil && sender.status.activeSince().IsZero()
-	if isDisconnectedPeer && t.directory.certifies(r.TLS, sender.id) && slices.Contains(theirs.Removed, t.options.Member) {
-		t.removedBy(sender.id, recoveryTime(theirs.Age))
-	}
+	status := http.StatusOK
 	own, err := t.queries.Side(r.Context(), theirs)
 	if err != nil {
-		http.Error(w, err.Error(), http.StatusServiceUnavailable)
-		return
+		status = http.StatusServiceUnavailable
 	}
-	writeJSON(w, http.StatusOK, own)
+	writeJSON(w, status, own)
+	if t.isRemovalReport(r, theirs) {
+		_ = http.NewResponseController(w).Flush() // This member may exit next. A failure means that the sender has left.
+		t.removedBy(theirs.Survivor, recoveryTime(theirs.Age))
+	}
+}
+
+// isRelated reports whether a side belongs to this member's cluster, to its successor or to its predecessor.
+func (t *Transport) isRelated(theirs Side) bool {
+	if s := theirs.Sender; s != nil && (s.Data.Cluster == t.options.Cluster || t.self.replaces(s.Data.Cluster, s.Member.ID)) {
+		return true
+	}
+	return theirs.Cluster == t.options.Cluster || slices.Contains(theirs.Removed, t.options.Member)
+}
+
+// isRemovalReport reports whether a side comes from a successor that has removed this member.
+func (t *Transport) isRemovalReport(r *http.Request, theirs Side) bool {
+	if !slices.Contains(theirs.Removed, t.options.Member) {
+		return false
+	}
+	if theirs.Cluster != t.options.Cluster { // A restored member has a new ID. A removed host may have been stolen.
+		return !t.self.removed(t.directory.certified(r.TLS))
+	}
+	sender := t.recipients.Load().peers[theirs.Survivor]
+	isDisconnectedPeer := sender != nil && sender.status.activeSince().IsZero()
+	return isDisconnectedPeer && t.directory.certifies(r.TLS, sender.id)
 }
 
 // ExchangeSides sends own to the member at url, and returns that member's side. It fails if that
-// member has no quorum. It returns ErrRemoved if that member tells only that it has removed this one.
+// member has no quorum, but may still return its Sender. It returns ErrRemoved if that member tells only that it has removed this one.
 func (c *Client) ExchangeSides(ctx context.Context, url string, own Side) (theirs Side, err error) {
 	body, err := json.Marshal(own)
 	if err != nil {
@@ -105,7 +151,8 @@ func (c *Client) ExchangeSides(ctx context.Context, url string, own Side) (their
 		err = json.Unmarshal(response.body, &theirs)
 		return theirs, err
 	case response.status == http.StatusServiceUnavailable:
-		return theirs, response.unexpected()
+		_ = json.Unmarshal(response.body, &theirs) // A proxy or the previous release responds with text.
+		return Side{Sender: theirs.Sender}, response.unexpected()
 	}
 	// The server belongs to another cluster, or runs etcd. Both serve the
 	// downgrade status with a linearizable read.

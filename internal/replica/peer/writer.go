@@ -27,6 +27,10 @@ func (t *Transport) serveStream(w http.ResponseWriter, r *http.Request) {
 	}
 	w.Header()[headerVersion] = []string{member.EtcdVersion}
 	t.self.setClusterHeader(w)
+	if t.self.isFromPredecessor(r) {
+		t.rejectRemoved(w, requester(r))
+		return
+	}
 	if err := t.self.compatible(r); err != nil {
 		http.Error(w, err.Error(), http.StatusPreconditionFailed)
 		return
@@ -64,8 +68,7 @@ func (t *Transport) serveStream(w http.ResponseWriter, r *http.Request) {
 func (t *Transport) streamRecipient(w http.ResponseWriter, r *http.Request, from member.ID) *peer {
 	known := t.recipients.Load()
 	if t.self.removed(from) {
-		t.limitedLog.warn("rejected a stream request from a removed member", from.String(), "remote-peer-id", from.String())
-		http.Error(w, "removed member", http.StatusGone)
+		t.rejectRemoved(w, from.String())
 		return nil
 	}
 	p := known.peers[from]
@@ -89,6 +92,12 @@ func (t *Transport) streamRecipient(w http.ResponseWriter, r *http.Request, from
 	p.program.Store(&member.Program{Version: r.Header.Get(headerVersion), Kvd: r.Header.Get(headerHistory) != ""})
 	p.retryStreams()
 	return p
+}
+
+// rejectRemoved writes the response from which the sender of a stream request learns that it has been removed.
+func (t *Transport) rejectRemoved(w http.ResponseWriter, sender string) {
+	t.limitedLog.warn("rejected a stream request from a removed member", sender, "remote-peer-id", sender)
+	http.Error(w, "removed member", http.StatusGone)
 }
 
 // writeNotRunning writes the response to a request that arrives while the transport is not running.

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 
 	"go.etcd.io/raft/v3/raftpb"
 
@@ -31,6 +32,8 @@ const (
 	downgradeKey = "downgrade"      // in the cluster bucket
 	confStateKey = "confState"      // in the meta bucket
 	removedValue = "removed"
+
+	predecessorsKey = "kvd_predecessors" // in the meta bucket; cluster IDs, separated by spaces
 )
 
 // Members holds the members, the cluster version and the downgrade.
@@ -44,6 +47,8 @@ type membership struct {
 	removed   []ID     // sorted; an ID is never reused
 	version   Version
 	downgrade Downgrade
+
+	predecessors []ClusterID // the clusters that this one has replaced in restores
 }
 
 // Load reads the membership, which is empty before the cluster is bootstrapped.
@@ -80,6 +85,13 @@ func Load(r store.Reader) (*Members, error) {
 		if err := json.Unmarshal(v, &loaded.downgrade); err != nil {
 			return nil, fmt.Errorf("load downgrade: %w", err)
 		}
+	}
+	for text := range strings.FieldsSeq(string(r.Value(store.Meta, []byte(predecessorsKey)))) {
+		id, err := ParseID(text)
+		if err != nil {
+			return nil, fmt.Errorf("load the cluster's predecessors: %w", err)
+		}
+		loaded.predecessors = append(loaded.predecessors, ClusterID(id))
 	}
 	// the rows are sorted as text, not numerically
 	slices.SortFunc(loaded.members, func(a, b Member) int { return byID(a, b.ID) })
@@ -281,6 +293,20 @@ func (ms *Members) SetDowngrade(d Downgrade, rows *store.Batch) {
 	rows.Put(store.Cluster, []byte(downgradeKey), mustJSON(d))
 }
 
+// WritePredecessors replaces the row that names the clusters that a restored cluster replaces. Only a restore
+// writes it, and snapshots carry it to later members.
+func WritePredecessors(ids []ClusterID, rows *store.Batch) {
+	if len(ids) == 0 {
+		rows.Delete(store.Meta, []byte(predecessorsKey))
+		return
+	}
+	var texts []string
+	for _, id := range slices.Compact(slices.Sorted(slices.Values(ids))) {
+		texts = append(texts, id.String())
+	}
+	rows.Put(store.Meta, []byte(predecessorsKey), []byte(strings.Join(texts, " ")))
+}
+
 // The following methods mirror those of View, for use by the state machine.
 
 // Members returns all members, sorted by ID. The caller must not modify them.
@@ -320,6 +346,13 @@ func (v View) Removed(id ID) bool {
 // RemovedIDs returns the IDs of all removed members, ascending. The caller must not
 // change them.
 func (v View) RemovedIDs() []ID { return v.membership.removed }
+
+// Predecessors returns the IDs of the clusters that this one has replaced in restores. The caller must not
+// change them.
+func (v View) Predecessors() []ClusterID { return v.membership.predecessors }
+
+// Succeeds reports whether this cluster has replaced the given one in a restore.
+func (v View) Succeeds(id ClusterID) bool { return slices.Contains(v.membership.predecessors, id) }
 
 // ClusterVersion returns the version that all members support, or the zero Version until they have
 // agreed on one.

@@ -211,8 +211,13 @@ func BumpRevision(r store.Reader, by uint64, rows *store.Batch) (rev int64, err 
 	if by > uint64(math.MaxInt64-1-last) {
 		return 0, fmt.Errorf("cannot raise revision %d by %d: the result would exceed the maximum revision", last, by)
 	}
-	at := Revision{Main: last + int64(by)}.AppendRowKey(nil)
+	RaiseRevision(last+int64(by), rows)
+	return last + int64(by), nil
+}
+
+// RaiseRevision is like BumpRevision, but is given the new revision, which must be the highest.
+func RaiseRevision(to int64, rows *store.Batch) {
+	at := Revision{Main: to}.AppendRowKey(nil)
 	rows.Put(store.Key, at, []byte{})
 	rows.Put(store.Meta, []byte(scheduledCompact), at)
-	return last + int64(by), nil
 }

@@ -301,9 +301,12 @@ type revisionRange struct {
 // Interval i is [bounds[i], bounds[i+1]).
 func SplitRevisions(r store.Reader, n int) ([]int64, error) {
 	const maxRanges = 64 // the number of rows in each is estimated from a sample
+	// Each recovery leaves a gap of some 2^40 revisions, so empty ranges have a limit of their own.
+	const maxEmptyRanges = 512
+	empty := 0
 	last := LastRevision(r)
 	all := append(make([]revisionRange, 0, maxRanges), revisionRange{from: 0, to: last + 1})
-	for len(all) < maxRanges {
+	for len(all)-empty < maxRanges && empty < maxEmptyRanges {
 		at, maxRows := 0, -1.0 // split the range with the most rows: after a restore, most revisions have none
 		for i, s := range all {
 			if s.rows > maxRows && s.to-s.from > 1 {
@@ -322,6 +325,9 @@ func SplitRevisions(r store.Reader, n int) ([]int64, error) {
 		second, err := estimateRows(r, middle, whole.to-middle)
 		if err != nil {
 			return nil, err
+		}
+		if first == 0 || second == 0 {
+			empty++
 		}
 		all[at] = revisionRange{whole.from, middle, first}
 		all = slices.Insert(all, at+1, revisionRange{middle, whole.to, second})

@@ -6,9 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/protobuf/proto"
+	"time"
 
 	"kvd/internal/replica/bootstrap"
 	"kvd/internal/state/auth"
@@ -25,12 +23,16 @@ type Restore struct {
 	// Bump is added to the revision, so that clients never see it decrease. All earlier revisions
 	// are marked as compacted. Zero disables both.
 	Bump uint64
+	// FromClock replaces Bump with [bootstrap.NextRevision]. Members that are restored separately must agree on
+	// their revision, so this is only for a single member. Highest is a revision that is known to have been used.
+	FromClock bool
+	Highest   int64
 	// Unverified accepts a file whose digest is missing or wrong.
 	Unverified bool
 	// AnyToken means that the user has not chosen Member.Token.
 	AnyToken bool
-	// Former lists members of the old cluster that the new cluster records as removed.
-	Former []member.ID
+	// Succession returns what the new cluster replaces. If it is nil, nothing is recorded, as by etcdutl.
+	Succession func(source Contents) bootstrap.Succession
 	// Staged is passed on as [bootstrap.Source.Staged].
 	Staged func(dir string) error
 }
@@ -79,6 +81,14 @@ func (r *Restore) Run(ctx context.Context, o Options) (result Outcome, err error
 	if result, err = r.prepare(file, rows); err != nil {
 		return result, fmt.Errorf("%s: %w", r.Snapshot, err)
 	}
+	var succession bootstrap.Succession
+	if r.Succession != nil {
+		source, err := readContents(file, r.Snapshot)
+		if err != nil {
+			return result, err
+		}
+		succession = r.Succession(source)
+	}
 	result.FreelistDamage = file.FreelistDamage()
 	as := r.Member
 	as.Token = result.Token
@@ -86,7 +96,7 @@ func (r *Restore) Run(ctx context.Context, o Options) (result Outcome, err error
 		return result, err
 	}
 	result.ID, result.Cluster, err = bootstrap.CreateFrom(ctx, as, bootstrap.Source{
-		Database: file, Rows: rows, Former: r.Former, Staged: r.Staged,
+		Database: file, Rows: rows, Succession: succession, Staged: r.Staged,
 		Visit: func(bucket store.Bucket, key, value []byte) error {
 			if bucket == store.Alarm {
 				result.Alarms++
@@ -128,7 +138,11 @@ func (r *Restore) prepare(file *store.File, rows *store.Batch) (result Outcome, 
 		result.Token += fmt.Sprintf(", restored at entry %d", reader.ConsistentIndex().Index) // the same on all members
 	}
 	result.Revision = result.From
-	if r.Bump > 0 {
+	switch {
+	case r.FromClock:
+		result.Revision = bootstrap.NextRevision(max(r.Highest, mvcc.StoredRevision(reader)), time.Now())
+		mvcc.RaiseRevision(result.Revision, rows)
+	case r.Bump > 0:
 		result.Revision, err = mvcc.BumpRevision(reader, r.Bump, rows)
 	}
 	return result, err
@@ -137,9 +151,9 @@ func (r *Restore) prepare(file *store.File, rows *store.Batch) (result Outcome, 
 // needsRandomToken reports whether a single-member restore needs a random cluster token. Without
 // one, the member could get the same IDs as in an earlier restore. Hosts that have since joined
 // that earlier cluster would then replicate their data to the member. A restore of several members
-// never uses a random token, because each member must derive the same IDs independently. A cluster
-// that has only ever had one member needs no random token either. It keeps its ID, and can
-// therefore keep its backup target.
+// never uses a random token, because each member must derive the same IDs independently. A new
+// ID also tells clients that the Raft term starts again, so only a restore that follows etcdutl's rules
+// keeps the ID of a cluster that has only ever had one member.
 func (r *Restore) needsRandomToken(reader store.Reader) bool {
 	if len(r.Member.Cluster) != 1 {
 		return false
@@ -150,46 +164,7 @@ func (r *Restore) needsRandomToken(reader store.Reader) bool {
 		return true
 	})
 	id := member.NewID(r.Member.Cluster[0].PeerURLs, r.Member.Token)
-	return r.AnyToken && members > 1 || r.Member.Paths().SetAsideWithPeers(id)
-}
-
-// Contents summarizes a database.
-type Contents struct {
-	Revision int64
-	Members  []member.Member
-	Removed  []member.ID
-	Alarms   []*pb.AlarmMember
-}
-
-// ContentsOf reads a snapshot or the database of a stopped member. It fails if the file is not one
-// that this version can restore. It does not verify the digest.
-func ContentsOf(ctx context.Context, path string, o Options) (c Contents, err error) {
-	file, err := o.open(ctx, path)
-	if err != nil {
-		return c, err
-	}
-	defer func() { err = errors.Join(err, file.Close()) }()
-	defer store.Catch(&err)
-	reader, err := file.Read()
-	if err != nil {
-		return c, err
-	}
-	defer reader.Close()
-	if err := checkKnownFormat(file, reader, path); err != nil {
-		return c, fmt.Errorf("%s: %w", path, err)
-	}
-	members, err := member.Load(reader)
-	if err != nil {
-		return c, fmt.Errorf("%s: %w", path, err)
-	}
-	c = Contents{Revision: mvcc.LastRevision(reader), Members: members.Members(), Removed: members.View().RemovedIDs()}
-	reader.Scan(store.Alarm, nil, nil, func(key, _ []byte) bool {
-		if a := new(pb.AlarmMember); proto.Unmarshal(key, a) == nil {
-			c.Alarms = append(c.Alarms, a)
-		}
-		return true
-	})
-	return c, nil
+	return r.AnyToken && (members > 1 || r.FromClock) || r.Member.Paths().SetAsideWithPeers(id)
 }
 
 // reusesOldID reports whether a new member would get the ID of a current or removed member of the

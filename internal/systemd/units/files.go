@@ -214,10 +214,10 @@ func outsideNetworkMount(dir string, mounts []*mountinfo.Info) string {
 	return dir
 }
 
-// AllowBackupDirs lets the service write to the backup directories of a restored cluster. It replaces
+// AllowBackupDirs lets the service write to the backup directories that its host has adopted. It replaces
 // the drop-in that an earlier call wrote.
 func (s Service) AllowBackupDirs(ctx context.Context, dirs []string) error {
-	text := "# Written by \"kvd cluster recover\" for the backup of the restored cluster.\n[Service]\n"
+	text := "# Written by \"kvd cluster\" for the cluster's backup.\n[Service]\n"
 	mounts, _ := mountinfo.GetMounts(nil) // Without them, the directories themselves are named.
 	for _, dir := range dirs {
 		dir = outsideNetworkMount(dir, mounts)
