@@ -98,11 +98,11 @@ func (f *formerMembers) compare(sender *peer.Sender) {
 			r.Former = append(r.Former, bootstrap.FormerMember{})
 		}
 		former := &r.Former[at]
-		if former.Seen != (peer.Extent{}) || !sender.Data.Exceeds(cmp.Or(former.Kept, r.Kept)) {
+		if former.Newer != (peer.Extent{}) || !sender.Data.Exceeds(cmp.Or(former.Kept, r.Kept)) {
 			return false
 		}
 		former.Member = member.Member{ID: m.ID, Name: m.Name, PeerURLs: m.PeerURLs}
-		former.Seen = sender.Data
+		former.Newer = sender.Data
 		return true
 	})
 	if isNews {
@@ -128,10 +128,10 @@ func (f *formerMembers) noteUntrusted(url string) {
 // dismiss gives up the writes of a former member, and reports whether it had any.
 func (f *formerMembers) dismiss(id member.ID) bool {
 	return f.change(func(r *bootstrap.Recovery) bool {
-		at := slices.IndexFunc(r.Former, func(m bootstrap.FormerMember) bool { return m.ID == id && m.Seen != peer.Extent{} })
+		at := slices.IndexFunc(r.Former, func(m bootstrap.FormerMember) bool { return m.ID == id && m.Newer != peer.Extent{} })
 		if at >= 0 {
-			r.Former[at].Kept = r.Former[at].Seen
-			r.Former[at].Seen = peer.Extent{}
+			r.Former[at].Kept = r.Former[at].Newer
+			r.Former[at].Newer = peer.Extent{}
 		}
 		return at >= 0
 	})
@@ -141,8 +141,8 @@ func (f *formerMembers) dismiss(id member.ID) bool {
 func (f *formerMembers) symptoms() symptom.List {
 	var texts []string
 	for _, m := range f.record.Load().Former {
-		if m.Seen != (peer.Extent{}) && !f.isReplaced(m.Member) {
-			texts = append(texts, describeLeftBehind(m.Member, m.Seen))
+		if m.Newer != (peer.Extent{}) && !f.isReplaced(m.Member) {
+			texts = append(texts, describeLeftBehind(m.Member, m.Newer))
 		}
 	}
 	if texts == nil {

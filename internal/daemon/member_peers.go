@@ -124,7 +124,8 @@ func (m *memberRole) servePeers(rejoins *autorejoin.Helper) {
 		mux.Handle("POST "+peer.RejoinPath, rejoins)
 	}
 	handler := m.transport.RestrictToCluster(m.certificates.peerHandler(mux))
-	m.serveHTTP("peers", peer.WithRecoveryAge(m.splitBrain.former.record.Load().Time, handler), listeners(m.ports.peer), m.transport.Prepare)
+	handler = peer.WithRecoveryAge(m.splitBrain.former.record.Load().Time, handler)
+	m.serveHTTP("peers", handler, listeners(m.ports.peer), m.transport.Prepare)
 }
 
 // firstResponse tries each URL in turn and returns the first successful response. Each attempt gets

@@ -43,7 +43,8 @@ func newRemovalReports(m *memberRole, paths bootstrap.Paths) *removalReports {
 	file := filepath.Join(paths.Own, bootstrap.QuorumPeriodsFile)
 	earlier, err := readQuorumPeriods(file)
 	if err != nil {
-		m.logger.Warn("failed to read when this member has had quorum, so it exits if a recovery has removed it", "path", file, "error", err)
+		m.logger.Warn("failed to read when this member has had quorum, so it exits if a recovery has removed it",
+			"path", file, "error", err)
 	}
 	return &removalReports{
 		cluster:     m.cluster,

@@ -66,7 +66,7 @@ func newRecoveredHosts(t *testing.T) *threeHosts {
 }
 
 // runOldMembers runs the two members that the recovery has removed, until they have quorum. With a
-// shorter election timeout, a busy machine could cost them that quorum, and they would exit.
+// shorter election timeout, a busy machine could interrupt that quorum, and they would exit.
 func (h *threeHosts) runOldMembers(t *testing.T, args ...string) (old []*instance) {
 	t.Helper()
 	for i := range 2 {
@@ -184,9 +184,11 @@ func TestMembersThatKeptTheirQuorumDisputeTheirRemoval(t *testing.T) {
 		t.Errorf("the recovered member was sent %.0f messages per second", rate)
 	}
 
+	stopAll(t, old)
+	old = h.start(t, 0, 1) // They remember that they had quorum.
+	wantSplit(t, old[1], "m0, m1 (revision 4)", "m2 (revision 2)")
+
 	testkit.Must(t, old[1].stop(t))
-	testkit.Must(t, old[0].wait(t))
-	testkit.Contains(t, old[0].log.String(), "has been permanently removed")
 	testkit.Eventually(t, "the recovered member withdraws its notice", func() bool {
 		_, _, metrics := httpGet(t, "http://"+forced.client(t)+"/metrics")
 		return strings.Contains(metrics, `kvd_self_healing{mechanism="split-brain",state="blocked"} 0`)
@@ -260,5 +262,37 @@ func TestARecoveredMemberStopsLookingForItsFormerMembers(t *testing.T) {
 	wantFormer(0)
 	if testkit.Value(h.paths(t, 2).ReadRecovery())(t).Time.IsZero() {
 		t.Error("the record was deleted, so the member would trust the successors of its former members")
+	}
+}
+
+func TestWritesOfAFormerMemberAreReportedUntilTheyAreDismissed(t *testing.T) {
+	t.Parallel()
+	h := newRecoveredHosts(t)
+	isReported := func(d *instance) bool { return d.metrics(t)[`kvd_symptom{kind="writes-left-behind"}`] == 1 }
+	stopAll(t, h.start(t, 0, 1)) // An election is no write.
+	forced := h.start(t, 2)[0]
+	wantRemoved(t, h.run(t, 0))
+	if isReported(forced) {
+		t.Fatal("a member without newer writes is reported")
+	}
+	testkit.Must(t, forced.stop(t))
+
+	old := h.start(t, 0, 1)
+	writeKey(t, old[0], "left")
+	id := testkit.Value(old[0].dial(t).MemberList(t.Context()))(t).Header.MemberId
+	stopAll(t, old)
+	forced = h.start(t, 2)[0]
+	wantRemoved(t, h.run(t, 0))
+	testkit.Contains(t, forced.log.String(), "the former member m0", h.urls[0], "has writes that this cluster lacks")
+	testkit.Must(t, forced.stop(t))
+	forced = h.start(t, 2)[0]
+	if !isReported(forced) {
+		t.Fatal("a restart has ended the report")
+	}
+
+	testkit.Value(forced.dial(t).MemberRemove(t.Context(), id))(t)
+	wantRemoved(t, h.run(t, 0))
+	if isReported(forced) {
+		t.Error("the member is reported after it was dismissed")
 	}
 }

@@ -72,7 +72,7 @@ func TestFirstRejoiningMemberIDMarksAVacancy(t *testing.T) {
 func TestFirstRecoveryRecordIsRead(t *testing.T) {
 	t.Parallel()
 	r := testkit.Value(pathsIn(filepath.Join(fixtures, "1.12.0")).ReadRecovery())(t)
-	equal(t, r.Former, []member.Member{
+	equal(t, r.Members(), []member.Member{
 		{ID: 0xafe947e7a19516f, PeerURLs: []string{"https://10.0.0.4:2380"}},
 		{ID: 0x2f12d44d3c48a1bb, PeerURLs: []string{"https://10.0.0.2:2380"}},
 		{ID: 0xba6e65a0b5dd5e81, PeerURLs: []string{"https://10.0.0.3:2380"}},

@@ -391,7 +391,9 @@ func TestForceRequestAppliesOnceAndOnlyIfItStillPassesTheCheck(t *testing.T) {
 		"two wait for this member": {running: 2, canceled: "part of a quorum"},
 		"one cannot be asked":      {running: 1, isSilent: true, canceled: "cannot be asked"},
 		"one URL is this host's":   {running: 1, isSilent: true, isOwnURL: true},
-		"it is old":                {age: 48 * time.Hour},
+		"it is old":                {age: 48 * time.Hour, canceled: "expires after 15 minutes"},
+		"it is from the future":    {age: -48 * time.Hour, canceled: "expires after 15 minutes"},
+		"it is ten minutes old":    {age: 10 * time.Minute},
 	} {
 		t.Run(name, func(t *testing.T) {
 			o := singleMember(t.TempDir())

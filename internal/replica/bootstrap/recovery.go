@@ -41,8 +41,8 @@ type FormerMember struct {
 	// Kept is the part of the member's data that its successor has, or that the operator has given up. If it is
 	// zero, Recovery.Kept applies.
 	Kept peer.Extent `json:"kept,omitzero"`
-	// Seen is the member's data if that exceeds what was kept, and otherwise zero.
-	Seen peer.Extent `json:"seen,omitzero"`
+	// Newer is the member's data if that exceeds what was kept, and otherwise zero.
+	Newer peer.Extent `json:"newer,omitzero"`
 }
 
 // Members returns the former members.
