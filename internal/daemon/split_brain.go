@@ -176,8 +176,10 @@ func (w *splitBrainWatch) ownSide(ctx context.Context) (peer.Side, error) {
 func (w *splitBrainWatch) observe(theirs peer.Side) bool {
 	isSameCluster := hasMember(theirs.Members, w.cluster.self) && !w.hasRemovedAny(theirs.Members)
 	v := w.cluster.replica.View().Members
-	isPredecessor := v.Succeeds(theirs.Cluster) || len(v.Predecessors()) > 0 && w.hasRemovedAny(theirs.Members)
-	isSuccessor := slices.Contains(theirs.Removed, w.cluster.self)
+	// The cluster of a snapshot may be unknown, unless it had a single member.
+	mayBeSource := len(v.Predecessors()) > 0 && len(theirs.Members) > 1 && w.hasRemovedAny(theirs.Members)
+	isPredecessor := v.Succeeds(theirs.Cluster) || mayBeSource
+	isSuccessor := slices.Contains(theirs.Predecessors, w.id)
 	if theirs.Cluster != w.id && !isPredecessor && !isSuccessor || isSameCluster {
 		return false
 	}
@@ -245,6 +247,7 @@ func (w *splitBrainWatch) exchangeWithFormer(ctx context.Context, own peer.Side)
 	}
 	own.Survivor = w.cluster.self
 	own.Age = peer.RecoveryAge(r.Time)
+	own.Predecessors = w.cluster.replica.View().Members.Predecessors()
 	for _, m := range r.Former {
 		own.Removed = append(own.Removed, m.ID)
 	}

@@ -30,6 +30,8 @@ type Side struct {
 	Survivor member.ID   `json:"survivor,omitempty"`
 	Age      string      `json:"recovery-age,omitempty"`
 	Removed  []member.ID `json:"removed,omitempty"`
+	// It also adds the clusters that a restore has replaced. An unrelated cluster can have a member with a removed ID.
+	Predecessors []member.ClusterID `json:"predecessors,omitempty"`
 
 	// Sender lets a successor tell whether an earlier member has writes that the successor lacks. It may be nil.
 	Sender *Sender `json:"sender,omitempty"`
@@ -120,7 +122,7 @@ func (t *Transport) isRelated(theirs Side) bool {
 	if s := theirs.Sender; s != nil && (s.Data.Cluster == t.options.Cluster || t.self.replaces(s.Data.Cluster, s.Member.ID)) {
 		return true
 	}
-	return theirs.Cluster == t.options.Cluster || slices.Contains(theirs.Removed, t.options.Member)
+	return theirs.Cluster == t.options.Cluster || slices.Contains(theirs.Predecessors, t.options.Cluster)
 }
 
 // isRemovalReport reports whether a side comes from a successor that has removed this member.
@@ -129,7 +131,7 @@ func (t *Transport) isRemovalReport(r *http.Request, theirs Side) bool {
 		return false
 	}
 	if theirs.Cluster != t.options.Cluster { // A restored member has a new ID. A removed host may have been stolen.
-		return !t.self.removed(t.directory.certified(r.TLS))
+		return slices.Contains(theirs.Predecessors, t.options.Cluster) && !t.self.removed(t.directory.certified(r.TLS))
 	}
 	sender := t.recipients.Load().peers[theirs.Survivor]
 	isDisconnectedPeer := sender != nil && sender.status.activeSince().IsZero()

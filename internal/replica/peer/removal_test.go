@@ -65,12 +65,16 @@ func TestOnlyASuccessorReportsRemovalsToAnotherCluster(t *testing.T) {
 	}
 }
 
-func TestRemovedHostCannotReportRemovalsOrSpeakForAnother(t *testing.T) {
+func TestOnlyItsSuccessorCanReportAMembersRemoval(t *testing.T) {
 	const self, stolen, restored = 0xa, 0xb, 0xc
-	for certified, isTrusted := range map[member.ID]bool{stolen: false, restored: true} {
+	for _, c := range []struct {
+		certified   member.ID
+		predecessor member.ClusterID
+		isTrusted   bool
+	}{{restored, testCluster, true}, {stolen, testCluster, false}, {restored, 0x66, false}} {
 		var sender *Sender
 		a := newMember(t, self, func(o *Options, r *receivers) {
-			o.MemberOf = func(*x509.Certificate) member.ID { return certified }
+			o.MemberOf = func(*x509.Certificate) member.ID { return c.certified }
 			r.Handlers.Side = func(_ context.Context, theirs Side) (Side, error) {
 				sender = theirs.Sender
 				return Side{}, nil
@@ -79,12 +83,18 @@ func TestRemovedHostCannotReportRemovalsOrSpeakForAnother(t *testing.T) {
 		a.Follow(viewOf(t, []member.Member{a.member()}, stolen))
 		isReported := false
 		a.OnRemovalReport(func(member.ID, time.Time) { isReported = true })
-		side := Side{Cluster: 0x77, Survivor: restored, Removed: []member.ID{self}, Sender: &Sender{Member: member.Member{ID: restored}}}
-		post := httptest.NewRequest(http.MethodPost, SidePath, bytes.NewReader(testkit.Value(json.Marshal(side))(t)))
-		post.TLS = &tls.ConnectionState{PeerCertificates: []*x509.Certificate{{}}}
-		a.serveSide(httptest.NewRecorder(), post)
-		if isReported != isTrusted || (sender != nil) != isTrusted {
-			t.Errorf("with the certificate of %s, the removal was reported: %t, and the sender is %v", certified, isReported, sender)
+		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			r.TLS = &tls.ConnectionState{PeerCertificates: []*x509.Certificate{{}}}
+			a.serveSide(w, r)
+		}))
+		side := Side{
+			Cluster: 0x77, Survivor: restored, Removed: []member.ID{self}, Predecessors: []member.ClusterID{c.predecessor},
+			Sender: &Sender{Member: member.Member{ID: restored}},
+		}
+		request(t, http.MethodPost, server.URL+SidePath, nil, bytes.NewReader(testkit.Value(json.Marshal(side))(t)))
+		server.Close()
+		if isReported != c.isTrusted || (sender != nil) != c.isTrusted {
+			t.Errorf("%+v: the removal was reported: %t, and the sender is %v", c, isReported, sender)
 		}
 	}
 }
