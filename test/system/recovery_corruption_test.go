@@ -30,11 +30,11 @@ func (s *site) restoreDatabaseFile() {
 	one := s.hosts[0]
 	s.hosts.run("systemctl stop kvd; " + damageWAL)
 	s.hosts[1:].run("truncate -s 5000 " + databaseFile)
-	one.run("rm -r " + s.backupDir + "/*")
 	one.expect("! kvd check --data-dir=/var/lib/kvd", "NOT SOUND")
 	one.run(restoreDatabase)
 	s.runLines(s.commands("Quorum loss"))
 	one.expectNot("kvctl member list", "localhost")
+	s.waitBackup()
 }
 
 // corruptValue changes the value of the newest key in the database file, as a failing disk would. The member may run.

@@ -91,7 +91,7 @@ func proseWithBuiltInCA(s *site) {
 func proseWithStaticConfig(s *site) {
 	s.repair("only the WAL files are intact", s.replayWALs) // The cluster must be young.
 	s.corruptionAlarms()
-	s.repair("the survivor runs etcd", s.forceNewEtcdCluster) // The new hosts have the first backup target, so restores follow.
+	s.repair("the survivor runs etcd", s.forceNewEtcdCluster)
 	s.divergedMembers()
 	s.repair("self-signed certificates have expired", s.expireFixtures)
 	s.repair("keys are copied from the other side of a split", s.mirrorSplit)

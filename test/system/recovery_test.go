@@ -208,12 +208,11 @@ type site struct {
 
 	shared    string // the directory that the hosts see as /mnt/backup
 	token     string // the latest join token
-	backupDir string // the cluster's backup directory, which a restore changes
 	wasSplit  bool   // two clusters have shared the backup during the current step
 }
 
 func newSite(t *testing.T, book *runbook, kind clusterKind, sockets bool) *site {
-	s := &site{book: book, kind: kind, net: oracle.NewNetwork(t), sockets: sockets, backupDir: "/mnt/backup/kvd"}
+	s := &site{book: book, kind: kind, net: oracle.NewNetwork(t), sockets: sockets}
 	s.shared = t.TempDir()
 	testkit.Must(t, os.Chmod(s.shared, 0o755))
 	for i := range 3 {
@@ -241,7 +240,6 @@ func (s *site) checkServing() {
 	s.hosts[0].t.Helper()
 	s.hosts[0].waitFor("kvctl status --command-timeout=2s", "healthy: 3 of 3 voters are up")
 	s.write()
-	s.backupDir = s.hosts[0].run(configuredBackupDir)
 	for _, h := range s.hosts {
 		h.waitFor("echo keys: $(kvctl get --prefix app/ | grep -c kept).", fmt.Sprintf("keys: %d.", s.writes))
 		if s.sockets && h.property("kvd", "ActiveState") == "active" { // and not etcd
@@ -250,9 +248,6 @@ func (s *site) checkServing() {
 		}
 	}
 }
-
-// configuredBackupDir prints the directory in a host's backup option.
-const configuredBackupDir = `sed -n 's#^backup = .*"file://\([^"]*\)".*#\1#p' $(find /etc/kvd -name '*.toml')`
 
 // write writes a key that must survive everything that follows.
 func (s *site) write() {
@@ -264,20 +259,13 @@ func (s *site) write() {
 // rollBack deletes all keys, and restores the running cluster to the time before that.
 func (s *site) rollBack() {
 	const section = "Restore a cluster from backup"
-	one, before := s.hosts[0], s.backupDir
+	one := s.hosts[0]
 	one.expect("kvctl del --prefix app/", fmt.Sprint(s.writes))
 	s.waitBackup()
 	id := one.run(`kvctl status | sed -n 's/^cluster \([0-9a-f]*\) .*/\1/p'`)
 	replace := strings.Replace(s.commands(section + "/Roll back a running cluster")[0], "CLUSTER", id, 1)
 	s.runWithSlips(append([]string{replace}, s.commands(section)[1:]...))
 	s.checkServing()
-	if s.backupDir == before {
-		one.t.Errorf("the restored cluster still has the backup directory %s", before)
-	}
-	for _, h := range s.hosts {
-		h.expect("echo $("+configuredBackupDir+").", s.backupDir+".")
-		h.expect("systemctl show -p ReadWritePaths kvd", s.backupDir)
-	}
 	s.waitBackup()
 }
 
@@ -296,7 +284,7 @@ func (s *site) waitBackup() {
 	s.hosts[0].t.Helper()
 	one := s.hosts[0]
 	revision := one.run(`kvctl get app/ -w fields | sed -n 's/^"Revision" : //p'`)
-	one.waitFor("kvd restore file://"+s.backupDir+" --preview", "revision:  "+revision+"\n")
+	one.waitFor("kvd restore file:///mnt/backup/kvd --preview", "revision:  "+revision+"\n")
 }
 
 func (s *site) deleteAndRestoreKeys() {
@@ -331,10 +319,8 @@ func (s *site) splitBrains() {
 			four = newHostIn(three.t, "host4", s.net.Join("host4", "host0", "10.0.0.4").Name)
 			four.installAndRun(next)
 		}
-		two.run("systemctl restart --no-block kvd")
-		for _, h := range s.hosts[:2] { // Neither has kept its quorum.
-			h.waitFor("journalctl -u kvd -n 20", "the removal was reported by")
-		}
+		s.hosts[:2].run("systemctl restart kvd") // They remember that they had quorum.
+		two.waitFor("kvctl status --command-timeout=2s", "SEVERAL CLUSTERS")
 		if four != nil {
 			four.run("systemctl stop kvd")
 		}

@@ -140,7 +140,7 @@ func (s *site) rejoin(h, member *host) {
 // "each#" means the hosts in each.
 func (s *site) expand(line string, each []*host) (on []*host, command string) {
 	name, command, _ := strings.Cut(line, "# ")
-	command = strings.NewReplacer("TOKEN", cmp.Or(s.token, "TOKEN"), "/mnt/backup/kvd", s.backupDir).Replace(command)
+	command = strings.ReplaceAll(command, "TOKEN", cmp.Or(s.token, "TOKEN"))
 	if name == "each" {
 		return each, command
 	}

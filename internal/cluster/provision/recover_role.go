@@ -131,6 +131,9 @@ func newRestoreRecord(source offline.Contents, cluster member.ClusterID) *bootst
 func ManualSuccession(
 	ctx context.Context, c *config.Config, seeds []bootstrap.Seed, clusters ...string,
 ) func(offline.Contents) bootstrap.Succession {
+	if c != nil && len(seeds) == 1 { // A single member will run with this host's configuration, whatever the flags say.
+		seeds = append(slices.Clone(seeds), bootstrap.Seed{Name: c.Member.Name, PeerURLs: config.URLStrings(c.Advertise.Peer)})
+	}
 	return func(source offline.Contents) bootstrap.Succession {
 		s := bootstrap.Succession{Removed: slices.Clone(source.Removed)}
 		placed := source.Members
