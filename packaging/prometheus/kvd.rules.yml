@@ -33,6 +33,15 @@ groups:
         annotations:
           summary: 'No voter of {{ $labels.job }} should be stopped ({{ $labels.kind }}).'
           description: '`kvctl doctor` shows what the cluster is waiting for.'
+      - alert: KvdWritesLeftBehind
+        expr: |-
+          kvd_symptom{job=~"kvd.*", kind="writes-left-behind"} == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.instance }} has found a member from before a recovery with writes that the cluster lacks.'
+          description: '`kvctl doctor` names the host. Copy the writes that you need before you rejoin it.'
       - alert: KvdPeerDialsFail
         expr: |-
           kvd_symptom{job=~"kvd.*", kind="peer-dials-fail"} == 1

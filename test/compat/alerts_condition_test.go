@@ -46,6 +46,7 @@ func TestEachImpairmentFiresOneAlert(t *testing.T) {
 		"a restart awaits its check": {series{`kvd_restart_pending{job="kvd",instance="a",reason="check"}`: "1+0x20"}, "KvdConfigCheckFails"},
 		"a missing voter":            {symptoms("voter-missing"), "KvdRestartUnsafe"},
 		"a blocked restart":          {symptoms("restart-blocked"), "KvdRestartUnsafe"},
+		"writes left behind":         {symptoms("writes-left-behind"), "KvdWritesLeftBehind"},
 		"failing dials":              {symptoms("peer-dials-fail"), "KvdPeerDialsFail"},
 		"failing transfers":          {symptoms("snapshots-fail"), "KvdSnapshotTransfersFail"},
 		"lagging watchers":           {symptoms("watchers-lag"), "KvdWatchersLag"},

@@ -124,10 +124,11 @@ func (r *recovery) watchBackup(ctx context.Context, l localState, b backupEnd, q
 	return b
 }
 
-// watchOwnBackups observes the configured targets, and omits those that another cluster has written last.
+// watchOwnBackups observes the configured targets.
+// It omits those that the local member's cluster has neither begun nor written last.
 func (r *recovery) watchOwnBackups(ctx context.Context, l localState) (ends []backupEnd) {
 	for _, url := range r.config.Backup.Targets {
-		if b := readBackupEnd(ctx, url, r.config.Backup.KeyFile); b.err != nil || b.cluster == l.cluster {
+		if b := readBackupEnd(ctx, url, r.config.Backup.KeyFile); b.err != nil || b.cluster == l.cluster || b.owner == l.cluster {
 			ends = append(ends, r.watchBackup(ctx, l, b, backupQuiet))
 		}
 	}

@@ -153,7 +153,11 @@ func (m *Member) checkRestoreRequest(ctx context.Context, o *Options) error {
 	o.Progress("asking the earlier members whether a restore is still needed")
 	r, _ := m.paths.ReadRecovery() // The member warns of a damaged record later.
 	self := survey.Observer{URLs: slices.Concat(ownURLs, o.Advertised)}
-	if live := survey.Hosts(ctx, o.Peers, self, r.Members()).Live(); len(live) > 0 {
+	listsItself := func(other survey.Member) bool { // The members that the command has removed may not have exited yet.
+		_, isListed := other.Report.Member(other.ID)
+		return isListed
+	}
+	if live := survey.Hosts(ctx, o.Peers, self, r.Members()).Where(listsItself).Live(); len(live) > 0 {
 		return &unconfirmedError{fmt.Errorf("%s %s", live[0], survey.IsLive)}
 	}
 	return ctx.Err()

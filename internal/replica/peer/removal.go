@@ -54,6 +54,9 @@ type Extent struct {
 // miss the entries that are not applied yet. Log positions cover those, but only within one cluster.
 func (e Extent) Exceeds(kept Extent) bool {
 	isSameLog := kept.Log != LogEnd{} && (kept.Cluster == 0 || kept.Cluster == e.Cluster)
+	if isSameLog && e.Log == kept.Log { // The revision may have risen only because that write has been applied since.
+		return false
+	}
 	return kept.Revision != 0 && e.Revision > kept.Revision || isSameLog && e.Log.Compare(kept.Log) > 0
 }
 

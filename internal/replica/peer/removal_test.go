@@ -27,6 +27,7 @@ func TestExtentExceedsWhatWasKeptOnlyWithNewerWrites(t *testing.T) {
 	}{
 		"the same":                    {kept, kept, false},
 		"a higher revision":           {Extent{Cluster: 8, Revision: 21}, kept, true},
+		"its last write was applied":  {Extent{7, 21, LogEnd{2, 30}}, kept, false},
 		"a write that is not applied": {Extent{7, 19, LogEnd{2, 31}}, kept, true},
 		"fewer writes, in a new term": {Extent{7, 15, LogEnd{3, 25}}, kept, true},
 		"an older cluster's long log": {Extent{6, 15, LogEnd{9, 900}}, kept, false},
