@@ -10,6 +10,7 @@ import (
 	"net/http/httptest"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -470,4 +471,46 @@ func TestRenewalsLeaveAnUnhealthyMember(t *testing.T) {
 	// After 45 s, the connection would end even without the health check.
 	testkit.Within(t, 20*time.Second, "the renewal reaches the other member", renewsAt(well))
 	testkit.Value(s.Recv())(t)
+}
+
+// The member passes its health checks, which use the connection that is already open. The check interval
+// is just below the timeout of a connection attempt; by default they are equal, and either can end first.
+func TestAMemberThatStallsTheConnectionForRenewalsIsEjected(t *testing.T) {
+	t.Parallel()
+	stalled, well := &fakeMember{history: newHistory()}, startFake(t, newHistory())
+	l := &stallingListener{Listener: testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)}
+	server := fakeetcd.New(stalled)
+	go server.Serve(l) //nolint:errcheck // it returns after Stop
+	t.Cleanup(server.Stop)
+	stalled.address = "http://" + l.Addr().String()
+	p, conn := startProxy(t, Options{CheckInterval: checkInterval * 9 / 10}, stalled)
+	l.stalls.Store(true)
+	s := testkit.Value(pb.NewLeaseClient(conn).LeaseKeepAlive(limitedContext(t)))(t)
+	testkit.Must(t, s.Send(&pb.LeaseKeepAliveRequest{ID: 5}))
+	testkit.Eventually(t, "the connection for renewals stalls", func() bool { return l.stalled.Load() })
+	p.endpoints.replace([]string{stalled.address, well.address})
+	testkit.Value(s.Recv())(t)
+	p.endpoints.mu.Lock()
+	defer p.endpoints.mu.Unlock()
+	if p.endpoints.all[0].ejectedUntil.IsZero() {
+		t.Error("the member was not ejected")
+	}
+}
+
+// stallingListener never responds on the connections that it accepts once stalls is set.
+type stallingListener struct {
+	net.Listener
+	stalls, stalled atomic.Bool
+}
+
+func (l *stallingListener) Accept() (net.Conn, error) {
+	for {
+		conn, err := l.Listener.Accept()
+		if err != nil || !l.stalls.Load() {
+			return conn, err
+		}
+		l.stalled.Store(true)
+		_, _ = io.Copy(io.Discard, conn) // until the proxy gives up
+		conn.Close()
+	}
 }
