@@ -8,10 +8,15 @@ import (
 	"testing"
 
 	bolt "go.etcd.io/bbolt"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/server/v3/lease/leasepb"
+	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/storage/offline"
+	"kvd/internal/storage/wal"
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
@@ -78,5 +83,71 @@ func TestEtcdClearsCheckpointsWithItsFeatureGate(t *testing.T) {
 	m.Binary = oracle.Etcd(t)
 	m.Args = append(m.Args, "--feature-gates=LeaseCheckpoint=true")
 	m.Restart()
+	waitFullRenewal(t, c.Client(t, 0), id)
+}
+
+// clearCheckpoints does to a stopped member what "kvd takeover --rollback" does. The second call repeats an
+// interrupted command.
+func clearCheckpoints(t *testing.T, m *oracle.Member) {
+	t.Helper()
+	for range 2 {
+		testkit.Must(t, new(offline.Options).ClearCheckpoints(t.Context(), bootstrap.Options{DataDir: m.DataDir}))
+	}
+}
+
+func TestEtcdRenewsInFullAfterAllMembersAreRolledBackAtOnce(t *testing.T) {
+	t.Parallel()
+	c := oracle.StartCluster(t, binariesOf(t, "kkk"), oracle.ClusterOptions{})
+	id := grantCheckpointedLease(t, c)
+	for _, m := range c.Members {
+		clearCheckpoints(t, m)
+		m.Binary = oracle.Etcd(t)
+		m.Relaunch()
+	}
+	for _, m := range c.Members {
+		m.WaitReady()
+	}
+	waitFullRenewal(t, c.Client(t, 0), id)
+	checkHashes(t, c)
+}
+
+func TestEtcdRenewsInFullAfterACrashLeftACheckpointOnlyInTheWAL(t *testing.T) {
+	t.Parallel()
+	c := oracle.StartCluster(t, binariesOf(t, "k"), oracle.ClusterOptions{Size: 1})
+	id := testkit.Value(c.Client(t, 0).Grant(t.Context(), longLeaseTTL))(t).ID
+	m := c.Members[0]
+	m.Stop()
+	data := testkit.Value(proto.Marshal(&pb.InternalRaftRequest{
+		Header:          &pb.RequestHeader{ID: 7},
+		LeaseCheckpoint: &pb.LeaseCheckpointRequest{Checkpoints: []*pb.LeaseCheckpoint{{ID: int64(id), Remaining_TTL: checkpointTTL}}},
+	}))(t)
+	log := testkit.Value(wal.Open(filepath.Join(m.DataDir, "member", "wal"), wal.Options{}))(t)
+	last := testkit.Value(log.LastIndex())(t)
+	term := testkit.Value(log.Term(last))(t)
+	testkit.Must(t, log.Append(nil, []*raftpb.Entry{{Term: &term, Index: new(last + 1), Data: data}}, true))
+	testkit.Must(t, log.Close())
+
+	clearCheckpoints(t, m)
+	for _, binary := range []oracle.Binary{oracle.Etcd(t), oracle.Kvd(t)} { // A later takeover must work too.
+		m.Binary = binary
+		m.Restart()
+		waitFullRenewal(t, c.Client(t, 0), id)
+		m.Stop()
+	}
+}
+
+func TestEtcd34RenewsInFullAfterARollbackFromASnapshot(t *testing.T) {
+	t.Parallel()
+	old := etcd34(t)
+	c := oracle.StartCluster(t, binariesOf(t, "k"), oracle.ClusterOptions{Size: 1})
+	id := grantCheckpointedLease(t, c)
+	m := c.Members[0]
+	database := filepath.Join(m.DataDir, "member", "snap", "db")
+	m.DataDir = filepath.Join(t.TempDir(), "restored")
+	testkit.Output(t, filepath.Join(filepath.Dir(old.Path), "etcdctl-3.4"), "snapshot", "restore", database, "--skip-hash-check",
+		"--data-dir="+m.DataDir, "--name="+m.Name, "--initial-cluster="+m.Cluster, "--initial-advertise-peer-urls="+m.PeerURL)
+	clearCheckpoints(t, m)
+	switchTo(old, m)
+	putThrough(t, c, 0, 1)
 	waitFullRenewal(t, c.Client(t, 0), id)
 }
