@@ -77,6 +77,8 @@ type record struct {
 
 	// databaseBytes is the size that the rollback in progress has observed. It is not stored.
 	databaseBytes int64
+	// clearsCheckpoints is the decision of the rollback in progress. It is not stored.
+	clearsCheckpoints bool
 }
 
 // readRecord returns the host's record, or nil if there is none.

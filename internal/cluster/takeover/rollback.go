@@ -11,7 +11,9 @@ import (
 	"kvd/internal/base/clock"
 	"kvd/internal/base/shell"
 	"kvd/internal/cluster/procedure"
+	"kvd/internal/replica/bootstrap"
 	"kvd/internal/state/member"
+	"kvd/internal/storage/offline"
 	"kvd/internal/storage/vfs"
 )
 
@@ -50,6 +52,7 @@ func (c command) rollbackSteps() procedure.Steps[rollbackFacts, rollbackPlan] {
 		Covers: rollbackPlan.covers,
 		Act: func(ctx context.Context, p rollbackPlan) (err error) {
 			p.record.databaseBytes = p.databaseBytes
+			p.record.clearsCheckpoints = p.clearsCheckpoints()
 			if p.method != whileServing {
 				return c.rollBackWithoutQuorum(ctx, p)
 			}
@@ -105,6 +108,19 @@ func (c command) startEtcdWithoutQuorum(ctx context.Context, r *record) error {
 		c.releaseLock(ctx, r)
 	}
 	return nil
+}
+
+// clearCheckpoints keeps etcd from shortening leases. The data must be in etcd's directory, and both servers
+// held. A failure is only a warning, because etcd may be the only way to bring the member back.
+func (c command) clearCheckpoints(ctx context.Context, r *record) {
+	settings, err := r.config()
+	if err == nil {
+		o := offline.Options{Timeout: requestTimeout}
+		err = o.ClearCheckpoints(ctx, bootstrap.Options{DataDir: r.EtcdDataDir, WALDir: settings.Member.WALDir})
+	}
+	if err != nil {
+		c.Printf(`Warning: leases of more than five minutes can expire early; see "Lease checkpoints" in the migration rules: %v`, err)
+	}
 }
 
 // checkNewProcess waits briefly for the etcd process that has just been started, and returns an error if

@@ -241,16 +241,18 @@ func (f *rollbackFacts) describe() []string {
 			"Writes that were made after that snapshot are lost. Use the same file on every host.",
 		}
 	}
-	lines := []string{
+	return []string{
 		fmt.Sprintf("The rollback stops kvd, and starts %s (etcd %s) with the data in %s, including all writes since the takeover.",
 			r.Unit, f.etcdVersion, r.EtcdDataDir),
 		fmt.Sprintf("etcd uses its old settings. kvd's configuration is kept in %s.", lastConfigPath),
 	}
-	if len(f.members) == 1 && member.ReleaseLine(f.etcdVersion) == member.ReleaseLine(member.EtcdVersion) {
-		lines = append(lines,
-			"Leases of more than five minutes can expire early unless etcd runs with --feature-gates=LeaseCheckpoint=true.")
-	}
-	return lines
+}
+
+// clearsCheckpoints reports whether the rollback must clear the lease checkpoints in the member's files.
+// Other members that run kvd clear them through the log as soon as they see etcd. That is better, because
+// all members still agree if kvd is put back.
+func (f *rollbackFacts) clearsCheckpoints() bool {
+	return f.method != whileServing || len(f.members) == 1
 }
 
 // covers reports whether the approval of p also holds for the current plan.

@@ -146,6 +146,9 @@ func (c command) switchTo(ctx context.Context, r *record, target server, timeout
 	if err := r.prepare(ctx, target); err != nil {
 		return err
 	}
+	if target == etcd && r.clearsCheckpoints {
+		c.clearCheckpoints(ctx, r)
+	}
 	return c.start(ctx, r, target, timeout)
 }
 
