@@ -69,6 +69,8 @@ func newTakeoverCommand(t *tool) *cobra.Command {
 	flags.StringVar(&o.Unit, "unit", "", "etcd's systemd unit, if several members run on this host")
 	flags.BoolVar(&o.AcceptPurgeRisk, "accept-purge-risk", false,
 		"Allow files to stay in /var/lib/etcd, which a purge of Debian's etcd-server package deletes")
+	flags.BoolVar(&o.AcceptDivergenceRisk, "accept-divergence-risk", false,
+		"With authentication, allow kvd to run beside etcd before 3.5.30 or 3.6.11, although their data can diverge")
 	flags.DurationVar(&o.Timeout, "timeout", 5*time.Minute, "How long to wait for the new server to become ready")
 	cmd.MarkFlagsMutuallyExclusive("rollback", "finish")
 	return cmd

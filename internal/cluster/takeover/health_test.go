@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -31,6 +32,7 @@ type fakeMember struct {
 	alarms    []*pb.AlarmMember
 	record    survey.Record
 	hash      *pb.HashKVResponse
+	version   string
 	dropsNext atomic.Bool
 }
 
@@ -58,6 +60,7 @@ func (m *fakeMember) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		"/members":        []member.Member{{ID: 1, Name: "one", PeerURLs: []string{"http://" + r.Host}}},
 		"/members/hashkv": m.hash,
 		"/kvd/restart":    m.state,
+		"/version":        map[string]string{"etcdserver": m.version},
 	}[r.URL.Path])
 }
 
@@ -145,4 +148,49 @@ func TestConnectOutlastsALeadershipTransfer(t *testing.T) {
 	cc.client.Close()
 	m.dropsNext.Store(true)
 	testkit.Must(t, cc.connect(t.Context()))
+}
+
+func TestTakeoverDoesNotBeginAMixThatCanDiverge(t *testing.T) {
+	const rejected, noted, silent = "rejected", "noted", "silent"
+	const kvdMember = "kvd"
+	for _, c := range []struct {
+		versions                string // the local member's comes first
+		authEnabled, isAccepted bool
+		want                    string
+	}{
+		{"3.5.16 3.5.16 3.5.16", true, false, rejected},
+		{"3.6.11 3.6.11 3.6.10", true, false, rejected},
+		{"3.7.5 3.6.10", true, false, rejected},
+		{"3.5.16 3.5.16 3.5.16", true, true, noted},
+		{"3.5.16 3.5.16 kvd", true, false, noted},
+		{"3.5.16 3.5.16 3.5.16", false, false, silent},
+		{"3.5.16", true, false, silent},
+		{"3.5.16 kvd kvd", true, false, silent},
+		{"3.5.16 3.5.30 3.5.30", true, false, silent},
+	} {
+		versions := strings.Fields(c.versions)
+		cc := &clusterClient{self: 1, peers: peer.NewClient(peer.ClientOptions{})}
+		t.Cleanup(cc.close)
+		for i, version := range versions {
+			m := survey.Member{Member: member.Member{ID: member.ID(i + 1)}}
+			if version == kvdMember {
+				version = member.EtcdVersion
+				m.RestartState.Process = "p"
+			}
+			server := httptest.NewServer(&fakeMember{version: version})
+			t.Cleanup(server.Close)
+			m.PeerURLs = []string{server.URL}
+			cc.states = append(cc.states, m)
+		}
+		observed := &plan{record: &record{EtcdVersion: versions[0]}, config: servingMember(t).etcd, cluster: cc, authEnabled: c.authEnabled}
+		observed.observeMix(t.Context(), c.isAccepted)
+		p, err := decideTakeover(observed)
+		if (err != nil) != (c.want == rejected) || (len(p.notes) > 0) != (c.want == noted) {
+			t.Errorf("%+v: got %v and the notes %q", c, err, p.notes)
+		}
+		allowsOffline := checkVersions(peer.Versions{Server: versions[0]}, nil, true) == nil
+		if err != nil && strings.Contains(err.Error(), "--offline") != allowsOffline {
+			t.Errorf("%+v: --offline is allowed: %t, but the error is: %v", c, allowsOffline, err)
+		}
+	}
 }

@@ -32,6 +32,13 @@ type plan struct {
 	cluster *clusterClient // open only during observeEtcd
 	// versions are those of the members that have responded.
 	versions []peer.Versions
+	// laxMembers names the other members whose etcd skips permission checks in transactions. It is
+	// empty in an offline migration.
+	laxMembers []string
+	// acceptsMix is true if the administrator has accepted the risk of those members, or if kvd already
+	// runs beside them. In that case, only completing the migration ends the risk.
+	acceptsMix  bool
+	authEnabled bool
 	// databaseBytes includes free pages.
 	databaseBytes int64
 	notes         []string
@@ -84,7 +91,8 @@ func decideTakeover(observed *plan) (*plan, error) {
 	if checkQuota(p.databaseBytes, p.config.Store.QuotaBytes) != nil {
 		p.note("The database fills etcd's quota. Before a rollback, you will have to defragment it or raise that quota.")
 	}
-	return &p, p.problems
+	mixed := p.checkMix()
+	return &p, errors.Join(p.problems, mixed)
 }
 
 // covers reports whether the approval of p also holds for the current plan. Notes may disappear as other

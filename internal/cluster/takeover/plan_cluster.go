@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 
 	"kvd/internal/base/etcdversion"
 	"kvd/internal/cluster/survey"
@@ -33,23 +34,53 @@ func (p *plan) inspectCluster(ctx context.Context, c command) error {
 	if err := p.cluster.connect(ctx); err != nil {
 		return err
 	}
-	return p.cluster.checkHealthBetweenRestarts(ctx, c)
+	if err := p.cluster.checkHealthBetweenRestarts(ctx, c); err != nil {
+		return err
+	}
+	p.observeMix(ctx, c.AcceptDivergenceRisk)
+	return nil
+}
+
+// observeMix finds out what kvd would run beside. All members must just have passed the health check.
+func (p *plan) observeMix(ctx context.Context, isAccepted bool) {
+	p.acceptsMix = isAccepted
+	for _, m := range p.cluster.states.Without(p.cluster.self) {
+		isKvd := m.RestartState.Process != ""
+		p.acceptsMix = p.acceptsMix || isKvd
+		// A member that has stopped since is being taken over, or fails the next health check.
+		if v, err := p.cluster.versionsOf(ctx, m.Member); err == nil && etcdversion.SkipsTxnPermissionChecks(v.Server) {
+			p.laxMembers = append(p.laxMembers, labelOf(m.Member))
+		}
+	}
+}
+
+// checkMix returns an error if the takeover would begin to mix kvd with an etcd whose data can diverge from
+// kvd's. It adds a note instead if that is accepted.
+func (p *plan) checkMix() error {
+	if !p.authEnabled || len(p.laxMembers) == 0 {
+		return nil
+	}
+	const risk = "etcd before 3.5.30 or 3.6.11 applies some unauthorized transactions that kvd rejects"
+	if p.acceptsMix {
+		p.note(`Authentication is enabled, and %s. Take over the other hosts promptly, and compare the data with "kvctl doctor".`, risk)
+		return nil
+	}
+	remedy := "upgrade etcd there first"
+	if member.ReleaseLine(p.record.EtcdVersion) != member.ReleaseLine(member.EtcdVersion) { // checkVersions allows --offline.
+		remedy += `, or stop your applications and run "kvd takeover --offline" on each host`
+	}
+	return fmt.Errorf("authentication is enabled, and %s, so the data of %s could diverge from this member's; %s; "+
+		"to continue regardless, use --accept-divergence-risk", risk, strings.Join(p.laxMembers, ", "), remedy)
 }
 
 // noteClientChanges adds what changes for the cluster's clients to the plan.
 func (p *plan) noteClientChanges(authEnabled bool) {
-	anyRuns := func(isOld func(version string) bool) bool {
-		return slices.ContainsFunc(p.versions, func(v peer.Versions) bool { return isOld(v.Server) })
-	}
-	if authEnabled && anyRuns(servesAnonymousRequests) {
+	isOld := func(v peer.Versions) bool { return servesAnonymousRequests(v.Server) }
+	if authEnabled && slices.ContainsFunc(p.versions, isOld) {
 		p.note("Authentication is enabled. Unlike etcd before 3.4.42, 3.5.28 and 3.6.9, " +
 			"kvd requires a login for the member list, status, alarms and leases, " +
 			"and the root role for compaction and for disarming alarms. Patroni before 3.3.9, 4.0.8 and 4.1.1 then stops working: " +
 			"upgrade it first, or set \"use_proxies: true\" in its etcd3 section.")
-	}
-	if authEnabled && anyRuns(etcdversion.SkipsTxnPermissionChecks) && !p.record.Offline {
-		p.note("Authentication is enabled, and etcd before 3.5.30 or 3.6.11 applies some unauthorized transactions that kvd rejects. " +
-			"Such a transaction makes the members' data diverge. To rule that out, upgrade etcd first or use --offline.")
 	}
 	if member.ReleaseLine(p.record.EtcdVersion) != member.ReleaseLine(member.EtcdVersion) {
 		p.note(`Clients will see etcd %s. Read "What changes for clients" in the guide "Migrating from etcd".`, member.EtcdVersion)

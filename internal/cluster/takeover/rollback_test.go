@@ -148,7 +148,20 @@ func TestFinishRaisesOnlyToTheApprovedVersion(t *testing.T) {
 
 func TestARecentCheckOfTheCopyIsNotRepeated(t *testing.T) {
 	p := &plan{} // It names no data that could be copied.
-	if err := p.checkCopy(t.Context(), command{}, &plan{databaseBytes: 7}); err != nil || p.databaseBytes != 7 {
-		t.Errorf("%d bytes: %v", p.databaseBytes, err)
+	if err := p.checkCopy(t.Context(), command{}, &plan{databaseBytes: 7, authEnabled: true}); err != nil || p.databaseBytes != 7 || !p.authEnabled {
+		t.Errorf("%d bytes, authentication %t: %v", p.databaseBytes, p.authEnabled, err)
+	}
+}
+
+func TestRollbackClearsCheckpointsUnlessOtherMembersWill(t *testing.T) {
+	for _, c := range []struct {
+		method  rollbackMethod
+		members int
+		want    bool
+	}{{whileServing, 1, true}, {whileServing, 3, false}, {withoutQuorum, 3, true}, {fromSnapshot, 3, true}} {
+		f := rollbackFacts{method: c.method, members: make([]member.Member, c.members)}
+		if f.clearsCheckpoints() != c.want {
+			t.Errorf("%+v: got the opposite", c)
+		}
 	}
 }

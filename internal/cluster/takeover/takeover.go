@@ -30,6 +30,8 @@ type Options struct {
 	Yes             bool // Console.Confirm returns without asking
 	Offline         bool // all members are stopped before kvd starts on any of them
 	AcceptPurgeRisk bool // files may stay where a purge of etcd's package deletes them
+	// AcceptDivergenceRisk lets kvd run beside an etcd that applies transactions which kvd rejects.
+	AcceptDivergenceRisk bool
 	// Snapshot is the file that a rollback to etcd 3.4 restores.
 	Snapshot string
 	// Timeout limits the wait for the new server to become ready.

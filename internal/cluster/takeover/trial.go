@@ -28,6 +28,7 @@ const trialDir = stateDir + "/trial"
 func (p *plan) checkCopy(ctx context.Context, c command, recent *plan) error {
 	if recent != nil && recent.etcd.pid == p.etcd.pid {
 		p.databaseBytes = recent.databaseBytes
+		p.authEnabled = recent.authEnabled
 		return nil
 	}
 	c.Printf("Opening a copy of the data.")
@@ -49,11 +50,11 @@ func (p *plan) checkCopy(ctx context.Context, c command, recent *plan) error {
 	if err != nil {
 		return err
 	}
-	authEnabled, err := daemon.OpenCopy(ctx, p.config, trialDir)
+	p.authEnabled, err = daemon.OpenCopy(ctx, p.config, trialDir)
 	if err != nil {
 		return fmt.Errorf("kvd would not start on a copy of the data in %s: %w", p.config.Member.DataDir, err)
 	}
-	p.noteClientChanges(authEnabled)
+	p.noteClientChanges(p.authEnabled)
 	return nil
 }
 
