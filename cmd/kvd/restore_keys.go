@@ -128,7 +128,11 @@ func restoreKeys(ctx context.Context, t *tool, from string, point *pointInTimeFl
 	if err != nil {
 		return explainCancel(err)
 	}
-	if history.Cluster != r.id.String() && !live.otherCluster {
+	isOwn, err := history.BelongsTo(ctx, r.id.String())
+	if err != nil {
+		return explainCancel(err)
+	}
+	if !isOwn && !live.otherCluster {
 		return r.otherClusterError("the backup belongs to cluster " + history.Cluster)
 	}
 	if history.Cluster == r.id.String() && point.before != "" && point.endsAtLatest() {

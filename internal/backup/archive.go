@@ -3,6 +3,7 @@ package backup
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/hmac"
 	"crypto/sha256"
@@ -17,10 +18,10 @@ import (
 	"kvd/internal/backup/target"
 )
 
-// Archive is a target that holds one cluster's objects, together with the keys that decrypt them.
+// Archive is a target that holds the objects of one cluster and its successors, together with the keys that decrypt them.
 type Archive struct {
 	target.Target
-	Cluster string // empty if not yet known
+	Cluster string // as in the identity; empty if not yet known
 	Keys    Keys
 }
 
@@ -98,7 +99,7 @@ func (r *ObjectReader) parseHeader(a *Archive) error {
 	}
 	r.key, err = a.Keys.KeyFor(r.object, r.Header.Encryption)
 	if err != nil {
-		return err
+		return unverifiedError{err, r.Header}
 	}
 	tag := tagOf(start, r.key, r.Header.Encryption)
 	if given, err := hex.DecodeString(strings.TrimSpace(string(written))); err != nil || !hmac.Equal(given, tag) {
@@ -116,6 +117,14 @@ func (r *ObjectReader) parseHeader(a *Archive) error {
 	}
 	return nil
 }
+
+// unverifiedError wraps a KeyError, and holds the header that could not be verified.
+type unverifiedError struct {
+	error
+	header Header
+}
+
+func (e unverifiedError) Unwrap() error { return e.error }
 
 // line returns the next line, including the newline.
 func (r *ObjectReader) line() (line []byte, err error) {
@@ -259,10 +268,53 @@ func (a *Archive) NewestAuthentic(ctx context.Context, objects []Object) (obj Ob
 	return obj, h, false, nil
 }
 
+// PeekHeader returns the header of the newest readable object in a listed generation. It needs no key, so the header
+// may be unverified. If no object is readable, the header is zero, and the error is nil unless one is archived or
+// the target has failed.
+func (a *Archive) PeekHeader(ctx context.Context, g *Generation) (Header, error) {
+	var archived error
+	all := g.NewestFirst()
+	for i, obj := range all {
+		if obj.Kind == KindSegment && i >= maxHeaderReads {
+			continue
+		}
+		h, err := a.ReadHeader(ctx, obj)
+		unverified, lacksKey := errors.AsType[unverifiedError](err)
+		switch {
+		case lacksKey && unverified.header.Name == obj.Name():
+			return unverified.header, nil
+		case errors.Is(err, target.ErrArchived):
+			archived = cmp.Or(archived, err)
+		case !unreadable(err) && !errors.Is(err, target.ErrNotFound):
+			return h, err
+		}
+	}
+	return Header{}, archived
+}
+
+// PeekNewest is like PeekHeader for a whole target, but ignores archived objects. It lists only as many generations as
+// it needs, so a member may call it.
+func PeekNewest(ctx context.Context, at target.Target, keys Keys) (Header, error) {
+	all, err := GenerationsAt(ctx, at)
+	if err != nil {
+		return Header{}, err
+	}
+	for _, g := range all {
+		if err := g.ListRecent(ctx, at, 0); err != nil {
+			return Header{}, err
+		}
+		h, err := (&Archive{Target: at, Keys: keys}).PeekHeader(ctx, &g)
+		if h.Cluster != "" || err != nil && !errors.Is(err, target.ErrArchived) {
+			return h, err
+		}
+	}
+	return Header{}, nil
+}
+
 const (
 	// MinObjectBytes is a lower bound on an object's size: two digests and the object's name.
 	MinObjectBytes = 64 + 32 + 80
-	// maxHeaderReads limits NewestAuthentic, because a generation whose key is lost has thousands
+	// maxHeaderReads limits the search for a header, because a generation whose key is lost has thousands
 	// of unreadable objects.
 	maxHeaderReads = 64
 )

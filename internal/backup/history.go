@@ -55,7 +55,7 @@ func ReadIdentity(ctx context.Context, at target.Target) (id Identity, err error
 // History is a listing of the generations and objects at a target. Planning and restoring update
 // it, so it is not safe for concurrent use.
 type History struct {
-	Cluster     string
+	Cluster     string          // the writer of the newest generation; Archive has the identity
 	Generations []Generation    // newest first
 	Damaged     []*DamagedError // damaged objects that a restore replaced with redundant ones
 	Strays      []*DamagedError // ignored files that are merely named like backup objects
@@ -164,34 +164,45 @@ func newHistory(
 	slices.SortStableFunc(h.Generations, func(a, b Generation) int {
 		return cmp.Or(cmp.Compare(b.Number, a.Number), cmp.Compare(min(len(b.Segments), 1), min(len(a.Segments), 1)))
 	})
-	if lost {
-		err = h.identify(ctx)
-	}
-	h.Cluster = h.Archive.Cluster
-	return h, err
+	return h, h.identify(ctx)
 }
 
-// identify determines the cluster ID from the newest readable object. It is used when a lifecycle
-// rule has removed or archived the identity object. That object is the oldest at the target, so
-// such rules affect it first.
+// identify sets Cluster from the newest readable object. That object also stands in for an identity that a
+// lifecycle rule has removed or archived. The identity is the oldest object, so such rules affect it first.
 func (h *History) identify(ctx context.Context) error {
 	var archived error
-	for _, g := range h.Generations {
-		for _, obj := range slices.Backward(slices.Concat(g.Segments, g.Snapshots)) {
-			header, err := h.Archive.ReadHeader(ctx, obj)
-			switch {
-			case errors.Is(err, target.ErrArchived):
-				archived = cmp.Or(archived, err)
-			case DamageOf(err) == nil && !errors.Is(err, target.ErrNotFound):
-				h.Archive.Cluster = header.Cluster
-				return err
-			}
+	for i := range h.Generations {
+		header, err := h.Archive.PeekHeader(ctx, &h.Generations[i])
+		switch {
+		case errors.Is(err, target.ErrArchived):
+			archived = cmp.Or(archived, err)
+		case err != nil:
+			return err
+		case header.Cluster != "":
+			h.Archive.Cluster = cmp.Or(h.Archive.Cluster, header.Cluster)
+			h.Cluster = header.Writer()
+			return nil
 		}
 	}
-	if archived != nil {
-		return archived
+	h.Cluster = h.Archive.Cluster
+	if h.Cluster != "" {
+		return nil
 	}
-	return fmt.Errorf("%w: %s does not exist; specify the URL from the cluster's backup option", ErrNoBackup, IdentityName)
+	return cmp.Or(archived,
+		fmt.Errorf("%w: %s does not exist; specify the URL from the cluster's backup option", ErrNoBackup, IdentityName))
+}
+
+// BelongsTo reports whether a cluster began the backup, or has written one of its generations.
+func (h *History) BelongsTo(ctx context.Context, cluster string) (bool, error) {
+	found := cluster == h.Cluster || cluster == h.Archive.Cluster
+	for i := 0; i < len(h.Generations) && !found; i++ {
+		header, err := h.Archive.PeekHeader(ctx, &h.Generations[i])
+		if err != nil && !errors.Is(err, target.ErrArchived) {
+			return false, err
+		}
+		found = header.Writer() == cluster
+	}
+	return found, nil
 }
 
 // Newest returns the snapshot or segment with the highest last index, breaking ties by time. It

@@ -2,6 +2,7 @@ package backup
 
 import (
 	"bytes"
+	"cmp"
 	"crypto/hmac"
 	"crypto/sha256"
 	"encoding/binary"
@@ -24,7 +25,7 @@ const maxHeaderBytes = 1 << 20
 // Header is the line of JSON at the start of an object. It repeats the object's name, so that
 // readers detect a renamed object. Readers ignore unknown fields.
 type Header struct {
-	Cluster    string            `json:"cluster"`
+	Cluster    string            `json:"cluster"` // as in the target's identity
 	Name       string            `json:"name"`
 	Encryption *EncryptionHeader `json:"seal,omitempty"`   // nil if the object is unencrypted
 	Term       uint64            `json:"term"`             // term of the last entry
@@ -39,11 +40,16 @@ type Header struct {
 	Snapshot uint64 `json:"snapshot,omitempty"`
 	// Run identifies the process of a Recorder. It is empty if a member wrote the object.
 	Run string `json:"run,omitempty"`
+	// Successor is the cluster that wrote the object, if it has replaced Cluster in a restore.
+	Successor string `json:"successor,omitempty"`
 
 	StateOptions *StateOptions `json:"machine,omitempty"` // snapshots only
 	Bytes        int64         `json:"bytes,omitempty"`   // snapshots only: size of the database
 	Hash         *KeysHash     `json:"hash,omitempty"`    // hash of the keys as of the last entry
 }
+
+// Writer returns the cluster that wrote the object. All objects of a generation have the same writer.
+func (h *Header) Writer() string { return cmp.Or(h.Successor, h.Cluster) }
 
 // TimeOf returns the earliest time at which the entry at index is known to have been applied.
 func (h *Header) TimeOf(obj Object, index uint64) time.Time {

@@ -1,6 +1,7 @@
 package backup
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -42,6 +43,18 @@ func (g *Generation) Span() (Span, bool) {
 	first := g.Snapshots[0]
 	end, _ := g.Newest()
 	return Span{g.Name, first.Time, end.Time, first.Revision, end.Revision}, true
+}
+
+// minJump is the lead in revisions that shows a recovery or a restore. Those skip a billion revisions or more, unless
+// they closely follow another one. The earlier cluster may have used some of them since.
+const minJump = 500_000_000
+
+// Supersedes reports whether g was written by a successor of the cluster that wrote a newer generation. That cluster
+// has then returned with its old data. Like an overlap, this does not show which of the two the operator has kept.
+func (g *Generation) Supersedes(newer *Generation) bool {
+	own, _ := g.Span()
+	other, ok := newer.Span()
+	return ok && own.ToRevision-other.ToRevision >= minJump
 }
 
 // Overlap is a pair of generations that were written at the same time, by a cluster and a copy of
@@ -138,12 +151,20 @@ type OverlapError struct {
 	// Reused is set if the generations were written at different times, but each contains the
 	// requested revision. It then holds that revision, and is 0 otherwise.
 	Reused int64
+	// Superseded is set if the generations were written at different times, but the first is superseded by the others.
+	Superseded bool
 }
 
 func (e *OverlapError) Error() string {
 	var list strings.Builder
 	for _, s := range e.Spans {
 		fmt.Fprintf(&list, "  %s\n", s)
+	}
+	if e.Superseded {
+		return fmt.Sprintf("a cluster has written to this backup after a recovery or a restore had replaced it, "+
+			"so the newer generation may have older data:\n%s"+
+			"choose one with --generation NAME; --preview shows what each holds. "+
+			"To resolve the conflict permanently, remove the folders of the generations that you do not need", &list)
 	}
 	if e.Reused != 0 {
 		return fmt.Sprintf("revision %d was used more than once, because the cluster was recovered or rolled back:\n%s"+
@@ -191,16 +212,42 @@ func (h *History) checkReuse(ctx context.Context, revision int64) error {
 	return e
 }
 
-// CheckOverlaps returns an OverlapError if two clusters wrote to the backup at or before goal, or if
-// goal is an ambiguous revision.
+// checkSuperseded returns an OverlapError if an older generation supersedes the one that covers a time. The zero
+// time stands for the latest state.
+func (h *History) checkSuperseded(ctx context.Context, at time.Time) error {
+	e := &OverlapError{Superseded: true}
+	var chosen *Generation
+	for i := range h.Generations {
+		g := &h.Generations[i]
+		if len(g.Snapshots) == 0 || at.Before(g.Snapshots[0].Time) && !at.IsZero() || chosen != nil && !g.Supersedes(chosen) {
+			continue
+		}
+		if err := h.DropStrays(ctx, g); err != nil {
+			return err
+		}
+		if span, ok := g.Span(); ok && (chosen == nil || g.Supersedes(chosen)) {
+			chosen = cmp.Or(chosen, g)
+			e.Spans = append(e.Spans, span)
+		}
+	}
+	if len(e.Spans) < 2 {
+		return nil
+	}
+	return e
+}
+
+// CheckOverlaps returns an OverlapError if two clusters wrote to the backup at or before goal, if
+// goal is an ambiguous revision, or if it lies in a superseded generation.
 func (h *History) CheckOverlaps(ctx context.Context, goal PointInTime) error {
 	overlaps, err := h.Overlaps(ctx)
 	overlaps = slices.DeleteFunc(overlaps, func(o Overlap) bool { return !o.precedes(goal) })
 	switch {
-	case err == nil && len(overlaps) == 0 && goal.Revision != 0:
-		return h.checkReuse(ctx, goal.Revision)
-	case err != nil || len(overlaps) == 0:
+	case err != nil:
 		return err
+	case len(overlaps) == 0 && goal.Revision != 0:
+		return h.checkReuse(ctx, goal.Revision)
+	case len(overlaps) == 0:
+		return h.checkSuperseded(ctx, goal.Time)
 	}
 	e, later := &OverlapError{}, true
 	for i := range h.Generations {

@@ -11,7 +11,6 @@ import (
 	"fmt"
 	"log/slog"
 	"net/url"
-	"slices"
 	"time"
 
 	"kvd/internal/backup"
@@ -26,6 +25,7 @@ import (
 type destination struct {
 	options Options
 	member  Dependencies // zero for a Recorder
+	cluster string       // this cluster; once the target is claimed, archive may name one that it has replaced
 	archive backup.Archive
 	url     string
 	name    string // the URL without its query
@@ -41,14 +41,18 @@ func newDestination(url, cluster string, o Options, m *metrics, log *slog.Logger
 	o.Repairs = cmp.Or(o.Repairs, new(RepairLimiter))
 	name := target.DisplayURL(url)
 	return destination{
-		options: o, archive: backup.Archive{Target: at, Cluster: cluster, Keys: o.Keys}, url: url, name: name,
+		options: o, cluster: cluster, archive: backup.Archive{Target: at, Cluster: cluster, Keys: o.Keys}, url: url, name: name,
 		metrics: m.of(name), log: log,
 	}, nil
 }
 
 // newHeader returns a header with the fields that all kinds of object share.
 func (d *destination) newHeader(obj backup.Object, term uint64) backup.Header {
-	return backup.Header{Cluster: d.archive.Cluster, Name: obj.Name(), Term: term, Run: d.options.Run}
+	h := backup.Header{Cluster: d.archive.Cluster, Name: obj.Name(), Term: term, Run: d.options.Run}
+	if d.cluster != h.Cluster {
+		h.Successor = d.cluster
+	}
+	return h
 }
 
 // create uploads an object whose content is in memory.
@@ -64,26 +68,45 @@ type foreignTargetError struct{ error }
 
 func (foreignTargetError) Is(other error) bool { return other == errForeignTarget }
 
-// claim returns an error unless the target belongs to this cluster. It claims an unused target.
-func (d *destination) claim(ctx context.Context) error {
+// claim returns the cluster in the target's identity, or an error unless that is this cluster or one that it has
+// replaced. It claims an unused target.
+func (d *destination) claim(ctx context.Context) (owner string, err error) {
 	hostID := ""
 	if d.member.Replica != nil {
 		hostID = hostIDOf(d.member.Replica.View().Members.Members())
 	}
-	return d.claimFor(ctx, hostID)
+	id, err := d.owner(ctx, hostID)
+	if err != nil {
+		return "", err
+	}
+	return id.Cluster, d.checkOwner(id, hostID)
 }
 
-// claimFor implements claim, given the result of hostIDOf.
-func (d *destination) claimFor(ctx context.Context, hostID string) error {
-	id, err := d.owner(ctx, hostID)
+// confirmClaim is like claim, but requires the identity that the headers name. Each snapshot upload calls it, because
+// a lifecycle rule may have removed the identity.
+func (d *destination) confirmClaim(ctx context.Context) error {
+	owner, err := d.claim(ctx)
+	if err == nil && owner != d.archive.Cluster {
+		return errForeignTarget // The next session adopts the new identity.
+	}
+	return err
+}
+
+// succeeds reports whether this cluster has replaced another one.
+func (d *destination) succeeds(cluster string) bool {
+	id, err := member.ParseID(cluster)
+	return err == nil && d.member.Replica != nil && d.member.Replica.View().Members.Succeeds(member.ClusterID(id))
+}
+
+// checkOwner returns an error unless this cluster may write to a target. hostID is the result of hostIDOf.
+func (d *destination) checkOwner(id backup.Identity, hostID string) error {
 	switch {
-	case err != nil:
-		return err
-	case id.Cluster != d.archive.Cluster:
-		return foreignTargetError{fmt.Errorf("%s holds the backups of cluster %s, but this is cluster %s; "+
-			"every cluster needs its own prefix, even one that was restored from this backup: "+
+	case d.succeeds(id.Cluster):
+	case id.Cluster != d.cluster:
+		return foreignTargetError{fmt.Errorf("%s holds the backups of cluster %s, but this is cluster %s, which has not replaced it; "+
+			"a new cluster or a copy needs its own prefix: "+
 			"set backup to another location, such as %s, and restart the members one at a time",
-			d.name, id.Cluster, d.archive.Cluster, target.SiblingURL(d.url))}
+			d.name, id.Cluster, d.cluster, target.SiblingURL(d.url))}
 	case hostID != "" && id.HostID != "" && id.HostID != hostID:
 		return foreignTargetError{fmt.Errorf("%s holds the backups of another machine's cluster, "+
 			"which has the same ID as this one (%s) because each has a single member on localhost; "+
@@ -103,9 +126,14 @@ func (d *destination) owner(ctx context.Context, hostID string) (backup.Identity
 	if !archived && !errors.Is(err, target.ErrNotFound) {
 		return id, err
 	}
-	id = backup.Identity{Format: backup.FormatVersion, HostID: hostID, Created: time.Now().UTC().Truncate(time.Second)}
-	id.Cluster, err = d.ownerFromObjects(ctx)
-	if err != nil || archived || id.Cluster != d.archive.Cluster {
+	newest, err := backup.PeekNewest(ctx, d.archive, d.archive.Keys)
+	id = backup.Identity{
+		Format: backup.FormatVersion, Cluster: cmp.Or(newest.Cluster, d.archive.Cluster), Created: time.Now().UTC().Truncate(time.Second),
+	}
+	if id.Cluster == d.cluster {
+		id.HostID = hostID
+	}
+	if err != nil || archived || id.Cluster != d.cluster && !d.succeeds(id.Cluster) {
 		return id, err
 	}
 	text, err := json.Marshal(id)
@@ -116,25 +144,6 @@ func (d *destination) owner(ctx context.Context, hostID string) (backup.Identity
 		return id, fmt.Errorf("write %s: %w", backup.IdentityName, err)
 	}
 	return backup.ReadIdentity(ctx, d.archive) // another cluster may have claimed the target first
-}
-
-// ownerFromObjects returns the cluster that wrote the newest generation, or this cluster if no
-// object shows an owner.
-func (d *destination) ownerFromObjects(ctx context.Context) (string, error) {
-	all, err := backup.GenerationsAt(ctx, d.archive)
-	if err != nil || len(all) == 0 {
-		return d.archive.Cluster, err
-	}
-	g, anyCluster := &all[0], d.archive
-	if err := g.ListRecent(ctx, d.archive, 0); err != nil {
-		return "", err
-	}
-	anyCluster.Cluster = ""
-	_, h, ok, err := anyCluster.NewestAuthentic(ctx, slices.Concat(g.Snapshots, g.Segments))
-	if !ok {
-		return d.archive.Cluster, err
-	}
-	return h.Cluster, err
 }
 
 // hostIDOf returns an identifier of this host if the cluster's only member is on localhost. Cluster

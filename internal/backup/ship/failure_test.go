@@ -245,8 +245,8 @@ func TestOnlyOneOfTwoConcurrentClaimsSucceeds(t *testing.T) {
 		rejected := make(chan error, 2)
 		for _, cluster := range []string{"one", "other"} {
 			s := testShipper(at, "")
-			s.archive.Cluster = cluster
-			go func() { rejected <- s.claim(context.Background()) }()
+			s.cluster, s.archive.Cluster = cluster, cluster
+			go func() { rejected <- s.confirmClaim(context.Background()) }()
 		}
 		if first, second := <-rejected, <-rejected; (first == nil) == (second == nil) {
 			t.Fatalf("%v and %v, want one rejection", first, second)

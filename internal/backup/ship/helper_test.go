@@ -18,6 +18,7 @@ import (
 	"kvd/internal/backup"
 	"kvd/internal/backup/target"
 	"kvd/internal/replica"
+	"kvd/internal/state/member"
 	"kvd/internal/testkit"
 	"kvd/internal/testkit/backuptest"
 )
@@ -27,11 +28,14 @@ type dataDir struct{ backuptest.DataDir }
 
 func newDataDir(t testing.TB) *dataDir { return &dataDir{*backuptest.NewDataDir(t)} }
 
-type node struct{ *backuptest.Node }
+type node struct {
+	*backuptest.Node
+	cluster member.ClusterID
+}
 
 func (d *dataDir) start(t testing.TB) *node {
 	t.Helper()
-	return &node{d.Start(t)}
+	return &node{d.Start(t), backuptest.ClusterID}
 }
 
 // fastOptions returns options with which segments and snapshots are sent frequently.
@@ -61,7 +65,7 @@ func (n *node) sendRest(dir string, o Options) {
 
 // testShipper returns a shipper without a member.
 func testShipper(at target.Target, generation string) *shipper {
-	s := newShipper(destination{archive: backup.Archive{Target: at, Cluster: backuptest.ClusterID.String(), Keys: nil}, name: "test", metrics: newMetrics(nil, true).of("test")}, new(atomic.Uint64))
+	s := newShipper(destination{cluster: backuptest.ClusterID.String(), archive: backup.Archive{Target: at, Cluster: backuptest.ClusterID.String(), Keys: nil}, name: "test", metrics: newMetrics(nil, true).of("test")}, new(atomic.Uint64))
 	s.generation = generation
 	return s
 }
@@ -99,7 +103,7 @@ type backedUpNode struct {
 func (n *node) backUp(dir string, by func(target.Target) target.Target, o Options) *backedUpNode {
 	w := &backedUpNode{node: n, dir: dir}
 	o.MinLeaseTTL = 1
-	s := testkit.Value(New([]string{"file://" + dir}, o, Dependencies{Replica: n.Replica, Log: n.WAL, Cluster: backuptest.ClusterID, Logger: slog.New(slog.NewTextHandler(&w.logs, nil)), Registry: prometheus.NewRegistry()}))(n.T)
+	s := testkit.Value(New([]string{"file://" + dir}, o, Dependencies{Replica: n.Replica, Log: n.WAL, Cluster: n.cluster, Logger: slog.New(slog.NewTextHandler(&w.logs, nil)), Registry: prometheus.NewRegistry()}))(n.T)
 	if w.sender, w.metrics = s, s.streams[0].metrics; by != nil {
 		s.streams[0].archive.Target = by(s.streams[0].archive.Target)
 	}

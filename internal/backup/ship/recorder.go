@@ -50,7 +50,7 @@ func NewRecorder(ctx context.Context, url, cluster string, o Options, log *slog.
 		return nil, err
 	}
 	s := newSession(d, 0, &faults{metrics: d.metrics, log: log}, new(atomic.Uint64))
-	return &Recorder{shipper: s.shipper, session: s}, d.claim(ctx)
+	return &Recorder{shipper: s.shipper, session: s}, d.confirmClaim(ctx)
 }
 
 // Begin starts the recorder's generation by uploading the database at path. It returns the

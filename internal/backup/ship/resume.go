@@ -10,6 +10,7 @@ import (
 	"kvd/internal/backup"
 	"kvd/internal/backup/target"
 	"kvd/internal/state"
+	"kvd/internal/state/member"
 	"kvd/internal/storage/wal"
 )
 
@@ -36,6 +37,9 @@ func (s *session) resume(ctx context.Context, g *backup.Generation) (reason stri
 	if !ok {
 		return "the newest generation is empty", nil
 	}
+	if knownPosition(g).Contradicts(member.Position{Index: view.Applied, Revision: view.Keys.Revision()}) {
+		return "the cluster was recovered, restored or rolled back", nil
+	}
 	if reason, err := s.shipper.tryContinueAfter(ctx, newest, view); reason != "" || err != nil {
 		return reason, err
 	}
@@ -48,6 +52,16 @@ func (s *session) resume(ctx context.Context, g *backup.Generation) (reason stri
 		}
 	}
 	return "", s.loadGeneration(ctx, g, newest)
+}
+
+// knownPosition returns a position from which a generation's log leads to the current revision, unless a recovery has
+// raised that. The generation must not be empty. The end of its last segment would not do, because a segment that ends
+// between two timestamps is named after the earlier one's revision.
+func knownPosition(g *backup.Generation) member.Position {
+	if n := len(g.Snapshots); n > 0 { // The snapshot of an empty keyspace is named after revision 0.
+		return member.Position{Index: g.Snapshots[n-1].Last, Revision: max(g.Snapshots[n-1].Revision, 1)}
+	}
+	return member.Position{Index: g.Segments[0].First - 1, Revision: max(g.Segments[0].Revision, 1)}
 }
 
 // logEnd returns the segment with which the generation's log ends, or the first snapshot if no
@@ -75,6 +89,8 @@ func (s *shipper) tryContinueAfter(ctx context.Context, obj backup.Object, view 
 		return "encryption was enabled or disabled, or the key was replaced", nil
 	case err != nil:
 		return "", err
+	case h.Writer() != s.cluster:
+		return "cluster " + h.Writer() + " has written the newest generation", nil
 	}
 	if view.Applied < obj.Last {
 		return fmt.Sprintf("the cluster was rolled back to before entry %d, which is in the backup", obj.Last), nil

@@ -28,7 +28,7 @@ type Retention struct {
 //
 // The newest day of the newest restorable generation is always kept. Only an object with an
 // authentic header can make another object expired or redundant. Objects that are not authentic
-// still expire by age.
+// still expire by age. A generation that supersedes the newest one is kept in full.
 func (r Retention) expired(generations []backup.Generation, authentic func(backup.Object) bool) []backup.Object {
 	if r.All <= 0 {
 		return nil
@@ -36,10 +36,14 @@ func (r Retention) expired(generations []backup.Generation, authentic func(backu
 	var segments, snapshots []backup.Object
 	days := calendar{authentic: authentic, counted: map[time.Time]bool{}, tried: map[time.Time]int{}}
 	daily := map[time.Time]bool{} // days for which a snapshot is kept
+	newest := slices.IndexFunc(generations, func(g backup.Generation) bool { return slices.ContainsFunc(g.Snapshots, authentic) })
 	for i := range generations {
 		g := &generations[i]
+		if newest >= 0 && i > newest && g.Supersedes(&generations[newest]) {
+			continue
+		}
 		if len(g.Snapshots) == 0 {
-			if i > 0 { // a superseded generation never gets a snapshot, so its segments are useless
+			if i > 0 { // an abandoned generation never gets a snapshot, so its segments are useless
 				segments = append(segments, g.Segments...)
 			}
 			continue

@@ -274,7 +274,7 @@ func TestSenderPrunesExpiredObjects(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
 		at := backuptest.DirTarget(t, dir)
-		testkit.Must(t, testShipper(at, "").claim(t.Context()))
+		testkit.Must(t, testShipper(at, "").confirmClaim(t.Context()))
 		writeDailySnapshots(t, at, 6)
 		o := fastOptions()
 		o.Retention, o.RemovalInterval = Retention{All: 1, Daily: 3}, time.Millisecond

@@ -315,9 +315,11 @@ func (s *stream) startSession(ctx context.Context, term uint64) (err error) {
 			return err
 		}
 	}
-	if err := s.claim(ctx); err != nil {
+	owner, err := s.claim(ctx)
+	if err != nil {
 		return err
 	}
+	s.archive.Cluster = owner
 	all, err := backup.GenerationsAt(ctx, s.archive)
 	if err != nil {
 		return err
@@ -327,7 +329,7 @@ func (s *stream) startSession(ctx context.Context, term uint64) (err error) {
 		s.metrics.last.Set(0)
 		err = s.checkWiped(ctx, next)
 	}
-	if s.options.Forced && !s.hadSession { // The old cluster may still be writing its generation.
+	if s.options.Forced && !s.hadSession { // force-new-cluster keeps the revision, and the old cluster may still be writing.
 		s.restartReason = "the cluster was recovered from quorum loss"
 	}
 	if err == nil {

@@ -109,10 +109,10 @@ func TestTargetOfAnotherClusterIsRejected(t *testing.T) {
 	dir := t.TempDir()
 	at := backuptest.DirTarget(t, dir)
 	s := testShipper(at, "")
-	testkit.Must(t, s.claim(context.Background()))
-	testkit.Must(t, s.claim(context.Background()))
-	s.archive.Cluster = "another"
-	if err := s.claim(context.Background()); err == nil || !strings.Contains(err.Error(), "needs its own prefix") {
+	testkit.Must(t, s.confirmClaim(context.Background()))
+	testkit.Must(t, s.confirmClaim(context.Background()))
+	s.cluster, s.archive.Cluster = "another", "another"
+	if err := s.confirmClaim(context.Background()); err == nil || !strings.Contains(err.Error(), "needs its own prefix") {
 		t.Errorf("%v, want a rejection", err)
 	}
 }
@@ -121,10 +121,10 @@ func TestTargetOfAnotherClusterIsRejected(t *testing.T) {
 func TestTargetOfAnotherHostIsRejected(t *testing.T) {
 	at := backuptest.DirTarget(t, t.TempDir())
 	s := testShipper(at, "")
-	testkit.Must(t, s.claimFor(t.Context(), "one"))
-	testkit.Must(t, s.claimFor(t.Context(), "one"))
-	testkit.Must(t, s.claimFor(t.Context(), "")) // The cluster has gained other members.
-	if err := s.claimFor(t.Context(), "other"); err == nil || !strings.Contains(err.Error(), "another machine's cluster") {
+	id := testkit.Value(s.owner(t.Context(), "one"))(t)
+	testkit.Must(t, s.checkOwner(id, "one"))
+	testkit.Must(t, s.checkOwner(id, "")) // The cluster has gained other members.
+	if err := s.checkOwner(testkit.Value(s.owner(t.Context(), "other"))(t), "other"); err == nil || !strings.Contains(err.Error(), "another machine's cluster") {
 		t.Errorf("%v, want a rejection", err)
 	}
 	for url, alone := range map[string]bool{"http://localhost:2380": true, "http://127.0.0.1:2380": true, "http://[::1]:2380": true, "https://10.0.0.1:2380": false} {

@@ -268,8 +268,8 @@ func TestSenderToleratesAnArchivedIdentityAndAMissingPermission(t *testing.T) {
 		testkit.Must(t, os.Remove(dir+"/"+backup.IdentityName))
 		for _, at := range []target.Target{archivedTarget{at}, at} {
 			other := testShipper(at, "")
-			other.archive.Cluster = "another"
-			if err := other.claim(t.Context()); err == nil || !strings.Contains(err.Error(), "cluster "+backuptest.ClusterID.String()) {
+			other.cluster, other.archive.Cluster = "another", "another"
+			if err := other.confirmClaim(t.Context()); err == nil || !strings.Contains(err.Error(), "cluster "+backuptest.ClusterID.String()) {
 				t.Errorf("%v, want a rejection by the objects", err)
 			}
 		}

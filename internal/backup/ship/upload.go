@@ -58,8 +58,7 @@ func (u *uploader) upload(ctx context.Context, obj backup.Object, h backup.Heade
 	u.start(ctx, func(ctx context.Context) uploadResult {
 		ctx, cancel := context.WithTimeout(ctx, limit)
 		defer cancel()
-		// Claim again, because a lifecycle rule may have removed the identity.
-		err := abandonIfHung(ctx, func() error { return u.claim(ctx) })
+		err := abandonIfHung(ctx, func() error { return u.confirmClaim(ctx) })
 		if err == nil {
 			obj.Size, err = u.sendSnapshot(ctx, obj, h, image)
 		}

@@ -47,7 +47,7 @@ func TestBrokenBackupIsNotPruned(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
 		at := backuptest.DirTarget(t, dir)
-		testkit.Must(t, testShipper(at, "").claim(t.Context()))
+		testkit.Must(t, testShipper(at, "").confirmClaim(t.Context()))
 		writeDailySnapshots(t, at, 6)
 		var tried atomic.Int64
 		var whole atomic.Bool

@@ -1,0 +1,182 @@
+package ship
+
+import (
+	"errors"
+	"os"
+	"path/filepath"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"kvd/internal/backup"
+	"kvd/internal/backup/restore"
+	"kvd/internal/state/member"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/storage/store"
+	"kvd/internal/testkit"
+	"kvd/internal/testkit/backuptest"
+)
+
+const (
+	successorID    = member.ClusterID(0x5)
+	raisedRevision = 3_000_000_000_000
+)
+
+// rewrite changes the database of a stopped member without a log entry.
+func (d *dataDir) rewrite(t *testing.T, change func(*store.Batch)) {
+	file := testkit.Value(store.Open(filepath.Join(d.Dir, "snap", "db"), store.Options{NoSync: true}))(t)
+	image := testkit.Value(file.Copy())(t)
+	at := image.ConsistentIndex()
+	rows := &store.Batch{}
+	change(rows)
+	testkit.Must(t, errors.Join(image.Close(), file.Commit(at, rows), file.Close()))
+}
+
+// startSuccessor starts a cluster that replaces the stopped one. It keeps the log and the revision, so only
+// its ID distinguishes it.
+func (d *dataDir) startSuccessor(t *testing.T) *node {
+	d.rewrite(t, func(rows *store.Batch) { member.WritePredecessors([]member.ClusterID{backuptest.ClusterID}, rows) })
+	n := d.start(t)
+	n.cluster = successorID
+	return n
+}
+
+// backUpAndStop backs up a value until the target has all entries, stops the member, and returns a time at which the
+// key had the value.
+func (n *node) backUpAndStop(dir, value string, keys ...*backup.Key) (*backedUpNode, time.Time) {
+	advance(time.Minute)
+	w := n.backUp(dir, nil, Options{Keys: keys})
+	advance(5 * time.Second)
+	n.Put("key", value)
+	advance(3 * time.Second)
+	at := time.Now()
+	advance(70 * time.Second)
+	n.Persist()
+	w.stop()
+	n.Stop()
+	return w, at
+}
+
+func TestSuccessorContinuesTheBackupInANewGeneration(t *testing.T) {
+	for name, losesIdentity := range map[string]bool{"with the identity": false, "without the identity": true} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				d, dir, key := newRealisticDataDir(t), t.TempDir(), backuptest.NewKey(1)
+				_, before := d.start(t).backUpAndStop(dir, "before", key)
+				if losesIdentity {
+					removeAll(t, dir, backup.IdentityName)
+				}
+				_, after := d.startSuccessor(t).backUpAndStop(dir, "after", key)
+
+				h := backuptest.History(t, dir, key)
+				id := testkit.Value(backup.ReadIdentity(t.Context(), h.Archive))(t)
+				if len(h.Generations) != 2 || id.Cluster != backuptest.ClusterID.String() {
+					t.Fatalf("%d generations, and the identity %+v", len(h.Generations), id)
+				}
+				for at, want := range map[time.Time]string{before: "before", after: "after", {}: "after"} {
+					if got := restored(t, h, backup.PointInTime{Time: at}); got != want {
+						t.Errorf("%s has %q, want %q", at, got, want)
+					}
+				}
+				newest, _ := h.Generations[0].Newest()
+				testkit.Must(t, os.Truncate(filepath.Join(dir, newest.Name()), 20))
+				if h := backuptest.History(t, dir); h.Cluster != successorID.String() || h.Archive.Cluster != id.Cluster {
+					t.Errorf("without the key, the writer is %s and the owner %s", h.Cluster, h.Archive.Cluster)
+				}
+			})
+		})
+	}
+}
+
+func TestBackupBelongsToEachOfItsWriters(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d, dir := newRealisticDataDir(t), t.TempDir()
+		d.start(t).backUpAndStop(dir, "first")
+		d.startSuccessor(t).backUpAndStop(dir, "second")
+		n := d.start(t)
+		n.cluster = 0x6
+		n.backUpAndStop(dir, "third")
+		h := backuptest.History(t, dir)
+		for id, want := range map[member.ClusterID]bool{backuptest.ClusterID: true, successorID: true, 0x6: true, 0x7: false} {
+			if got := testkit.Value(h.BelongsTo(t.Context(), id.String()))(t); got != want {
+				t.Errorf("cluster %s: %v", id, got)
+			}
+		}
+	})
+}
+
+func TestCopyDoesNotContinueTheBackup(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d, dir := newRealisticDataDir(t), t.TempDir()
+		d.start(t).backUpAndStop(dir, "original")
+		n := d.start(t)
+		n.cluster = successorID
+		w, _ := n.backUpAndStop(dir, "copy")
+		if got := restored(t, backuptest.History(t, dir), backup.PointInTime{}); got != "original" || w.logs.Count("its own prefix") == 0 {
+			t.Errorf("the backup has %q:\n%s", got, &w.logs)
+		}
+	})
+}
+
+func TestSuccessorMayRunOnAnotherHost(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := newDataDir(t)
+		n := d.start(t)
+		n.Persist()
+		n.Stop()
+		to := destination{cluster: backuptest.ClusterID.String(), member: Dependencies{Replica: d.startSuccessor(t).Replica}}
+		testkit.Must(t, to.checkOwner(backup.Identity{Cluster: to.cluster, HostID: "one"}, "other"))
+	})
+}
+
+// The recovered member has the same IDs and the same log, and is not started with Options.Forced.
+func TestRaisedRevisionStartsANewGeneration(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d, dir := newRealisticDataDir(t), t.TempDir()
+		_, before := d.start(t).backUpAndStop(dir, "before")
+		stale := d.image(t)
+		d.rewrite(t, func(rows *store.Batch) { mvcc.RaiseRevision(raisedRevision, rows) })
+		d.start(t).backUpAndStop(dir, "recovered")
+		d.start(t).backUpAndStop(dir, "restarted")
+		h := backuptest.History(t, dir)
+		made, _ := backuptest.Rebuild(t, h, backup.PointInTime{})
+		if len(h.Generations) != 2 || made.Revision != raisedRevision+2 {
+			t.Fatalf("%d generations, which end at revision %d", len(h.Generations), made.Revision)
+		}
+
+		_, late := stale.start(t).backUpAndStop(dir, "stale")
+		h = backuptest.History(t, dir)
+		for _, at := range []time.Time{{}, late} {
+			_, err := restore.NewPlan(t.Context(), h, backup.PointInTime{Time: at})
+			if e, ok := errors.AsType[*backup.OverlapError](err); !ok || !e.Superseded || len(e.Spans) != 2 {
+				t.Errorf("at %s: %v, want a choice of two generations", at, err)
+			}
+		}
+		for goal, want := range map[backup.PointInTime]string{{Time: before}: "before", {Generation: h.Generations[1].Name}: "restarted"} {
+			if got := restored(t, h, goal); got != want {
+				t.Errorf("%s has %q, want %q", goal, got, want)
+			}
+		}
+	})
+}
+
+func TestStaleClusterDoesNotExpireItsSuccessor(t *testing.T) {
+	generation := func(number int, revision int64, days ...int) (g backup.Generation) {
+		g.Name = backup.GenerationName(number, 0)
+		for _, day := range days {
+			g.Add(backup.Object{
+				Generation: g.Name, Kind: backup.KindSnapshot, First: uint64(day), Last: uint64(day), Revision: revision,
+				Time: backuptest.Minute(0).AddDate(0, 0, day),
+			})
+		}
+		return g
+	}
+	all := []backup.Generation{generation(3, 200, 10, 11, 12, 13), generation(2, raisedRevision, 3, 4), generation(1, 100, 1, 2)}
+	expired := Retention{All: 1, Daily: 1}.expired(all, anyObject)
+	for i, want := range []bool{true, false, true} {
+		if got := slices.ContainsFunc(expired, func(obj backup.Object) bool { return obj.Generation == all[i].Name }); got != want {
+			t.Errorf("objects of generation %s expire: %v", all[i].Name, got)
+		}
+	}
+}
