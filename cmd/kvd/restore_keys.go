@@ -145,8 +145,8 @@ func restoreKeys(ctx context.Context, t *tool, from string, point *pointInTimeFl
 }
 
 func (r *keyRestore) otherClusterError(found string) error {
-	return fmt.Errorf("%s, but %s is cluster %s; if this is intended, for example because the cluster has since been "+
-		"restored, add --other-cluster", found, r.endpoint, r.id)
+	return fmt.Errorf("%s, but %s is cluster %s; if this is intended, for example because it is a copy, "+
+		"add --other-cluster", found, r.endpoint, r.id)
 }
 
 func (r *keyRestore) fromSnapshot(ctx context.Context, path string, revision int64) error {

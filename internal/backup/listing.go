@@ -63,6 +63,20 @@ func ListSnapshots(ctx context.Context, at target.Target, generation string) (al
 	return slices.CompactFunc(all, func(a, b Object) bool { return a.Name() == b.Name() }), err
 }
 
+// HasSnapshot reports whether any generation at a target has a snapshot.
+func HasSnapshot(ctx context.Context, at target.Target) (bool, error) {
+	all, err := GenerationsAt(ctx, at)
+	if err != nil {
+		return false, err
+	}
+	for _, g := range all {
+		if snapshots, err := ListSnapshots(ctx, at, g.Name); err != nil || len(snapshots) > 0 {
+			return len(snapshots) > 0, err
+		}
+	}
+	return false, nil
+}
+
 // List fills in the generation's objects from their names. Its memory grows with the target, so a member
 // must use ListRecent or Walk instead.
 func (g *Generation) List(ctx context.Context, at target.Target) error {

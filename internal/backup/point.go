@@ -2,6 +2,7 @@ package backup
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strconv"
@@ -168,6 +169,9 @@ func (h *History) checkKnown(ctx context.Context, g *Generation, at time.Time, b
 // the first snapshot.
 func (h *History) EntryAt(ctx context.Context, g *Generation, at time.Time) (uint64, error) {
 	before, header, err := h.timestampAt(ctx, g, at)
+	if _, lacksKey := errors.AsType[*KeyError](err); lacksKey && at.Before(g.Snapshots[0].Time) {
+		return 0, nil // An earlier generation may have another key, or none.
+	}
 	if err != nil || before.Index == 0 {
 		return 0, err
 	}

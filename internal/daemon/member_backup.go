@@ -63,7 +63,8 @@ func (m *memberRole) newBackup() (*ship.Sender, error) {
 }
 
 // checkNoPeerEncrypts returns an error if a connected member has backup-key-file. This member has then
-// probably been set up without it by mistake, and must not upload the data unencrypted.
+// probably been set up without it by mistake, and must not upload the data unencrypted. The target shows
+// this only once a member with the key has been the leader.
 func (m *memberRole) checkNoPeerEncrypts(ctx context.Context) error {
 	for _, other := range m.replica.View().Members.Members() {
 		if other.ID == m.opened.ID || m.transport.ActiveSince(other.ID).IsZero() {

@@ -92,6 +92,19 @@ func (d *destination) confirmClaim(ctx context.Context) error {
 	return err
 }
 
+// checkEncryption returns an error if this writer has no key, but the newest object at the target is encrypted.
+func (d *destination) checkEncryption(ctx context.Context) error {
+	if len(d.archive.Keys) > 0 {
+		return nil
+	}
+	newest, err := backup.PeekNewest(ctx, d.archive, nil)
+	if err == nil && newest.Encryption != nil {
+		return fmt.Errorf("the backup in %s is encrypted with key %s, but backup-key-file is not set here; "+
+			"set it and restart, or use another target for an unencrypted backup", d.name, newest.Encryption.Key)
+	}
+	return err
+}
+
 // succeeds reports whether this cluster has replaced another one.
 func (d *destination) succeeds(cluster string) bool {
 	id, err := member.ParseID(cluster)

@@ -49,8 +49,14 @@ func NewRecorder(ctx context.Context, url, cluster string, o Options, log *slog.
 	if err != nil {
 		return nil, err
 	}
+	if err := d.confirmClaim(ctx); err != nil {
+		return nil, err
+	}
+	if err := d.checkEncryption(ctx); err != nil {
+		return nil, err
+	}
 	s := newSession(d, 0, &faults{metrics: d.metrics, log: log}, new(atomic.Uint64))
-	return &Recorder{shipper: s.shipper, session: s}, d.confirmClaim(ctx)
+	return &Recorder{shipper: s.shipper, session: s}, nil
 }
 
 // Begin starts the recorder's generation by uploading the database at path. It returns the

@@ -86,7 +86,7 @@ func (s *shipper) tryContinueAfter(ctx context.Context, obj backup.Object, view 
 	case backup.DamageOf(err) != nil, errors.Is(err, target.ErrArchived):
 		return err.Error(), nil
 	case errors.As(err, new(*backup.KeyError)):
-		return "encryption was enabled or disabled, or the key was replaced", nil
+		return "encryption was enabled, or the key was replaced", nil
 	case err != nil:
 		return "", err
 	case h.Writer() != s.cluster:

@@ -69,7 +69,8 @@ type Options struct {
 	Spares bool
 
 	// CheckBootstrap, if not nil, can reject the first start of an initial member before anything is written.
-	CheckBootstrap func() error
+	// isLate asks the other initial members whether their cluster has already begun to serve.
+	CheckBootstrap func(ctx context.Context, isLate func() bool) error
 
 	// Peers queries the other members. If it is nil, they are treated as unreachable.
 	Peers Peers
@@ -214,7 +215,7 @@ func Open(ctx context.Context, o Options) (_ *Member, err error) {
 func (o *Options) identifyNew(ctx context.Context) (*identity, error) {
 	ident, err := candidate{o}.identify(ctx)
 	if err == nil && len(ident.changes) > 0 && o.CheckBootstrap != nil {
-		err = o.CheckBootstrap()
+		err = o.CheckBootstrap(ctx, func() bool { return o.peerQuery().hasBegun(ctx, ident) })
 	}
 	return ident, err
 }

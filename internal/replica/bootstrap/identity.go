@@ -21,6 +21,7 @@ type identity struct {
 	cluster member.ClusterID
 	self    member.ID
 	changes []*raftpb.ConfChange // when bootstrapping: one addition per member, in ID order
+	seeds   []Seed               // when bootstrapping: the initial members
 	remotes []member.Member      // when joining: the existing members
 	origin  member.Position      // when joining: the cluster's origin, which Raft does not replicate
 }
@@ -115,7 +116,7 @@ func (c candidate) checkAdvertised(ctx context.Context, listed []string) error {
 func (c candidate) initialIdentity(seeds []Seed, token string) (*identity, error) {
 	members := make([]member.Member, 0, len(seeds))
 	ids := make([]member.ID, 0, len(seeds))
-	ident := &identity{}
+	ident := &identity{seeds: seeds}
 	for _, s := range seeds {
 		id := member.NewID(s.PeerURLs, token)
 		if id == 0 {

@@ -101,6 +101,18 @@ func (q peerQuery) checkNeverRan(ctx context.Context, seeds []Seed, ident *ident
 	})
 }
 
+// hasBegun reports whether another initial member runs in this member's cluster, and that cluster has had a leader.
+func (q peerQuery) hasBegun(ctx context.Context, ident *identity) bool {
+	begun := errors.New("the cluster has begun")
+	return errors.Is(q.queryAll(ctx, ident.seeds, func(_ string, r member.Report) error {
+		hadLeader := r.History.Applied.Index > uint64(len(ident.changes)) || slices.ContainsFunc(r.Members, member.Member.HasRun)
+		if r.Cluster == ident.cluster && hadLeader {
+			return begun
+		}
+		return nil
+	}), begun)
+}
+
 // checkNotLeftBehind returns an error if the cluster that this member would bootstrap has continued
 // without it. Two members that were left behind could form a quorum, and would serve an empty
 // database beside the real one.
