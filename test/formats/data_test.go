@@ -74,6 +74,15 @@ func TestFirstBackupsAreRestoredWhole(t *testing.T) {
 	}
 }
 
+func TestFirstBackupOfASuccessorIsRestored(t *testing.T) {
+	t.Parallel()
+	target := "file://" + filepath.Join(unpack(t, "2.0.0-dev/backup.tar.gz"), "successor")
+	testkit.Contains(t, oracle.Kvd(t).MustRun(t, "backup", "list", target), "3dbae8287cf836c4") // the successor
+	for revision, want := range map[string]string{"2": "before", "3192700466396": "after"} {
+		testkit.Contains(t, oracle.Kvctl(t).MustRun(t, "get", "key", "--backup", target, "--at", revision), "key\n"+want)
+	}
+}
+
 func TestFirstRoleLimitsAreKeptAndEnforced(t *testing.T) {
 	t.Parallel()
 	var rows strings.Builder

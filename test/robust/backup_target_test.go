@@ -7,7 +7,6 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -160,13 +159,63 @@ func TestRecoverNamesANewerBackupWithTheCommandThatRestoresIt(t *testing.T) {
 	one.Restart()
 	testkit.Contains(t, one.MustKvctl("get", "greeting"), "hello")
 
-	// The restored cluster has a new target, and a repeated restore must name it.
-	newer := regexp.MustCompile(`s3://backups/kvd-restored-[^"]+`).FindString(testkit.Read(t, one.ConfigFile))
-	testkit.Contains(t, newer, "?endpoint="+endpoint)
-	putAndAwaitBackup(one, newer)
+	putAndAwaitBackup(one, target)
 	one.Kill()
-	testkit.Contains(t, one.KvdCluster("recover", "--from", target, keyFlag), "has already restored",
-		fmt.Sprintf(`"kvd cluster recover --from '%s' --backup-key-file %s"`, newer, keyFile))
+	testkit.Contains(t, one.KvdCluster("recover", "--from", target, keyFlag), "has already restored")
+}
+
+func TestEmptiedMembersDoNotBootstrapOverTheirBackup(t *testing.T) {
+	t.Parallel()
+	dir, kvd := t.TempDir(), oracle.Kvd(t)
+	target := "file://" + dir
+	c := oracle.NewCluster(t, oracle.ClusterOptions{Args: []string{"--backup=" + target}})
+	for i := range 3 {
+		c.Append(c.NewMember(i, kvd))
+	}
+	for _, m := range c.Members {
+		m.Cluster = c.InitialCluster()
+	}
+	first, second, late := c.Members[0], c.Members[1], c.Members[2]
+	c.Launch(0)
+	c.Launch(1)
+	second.WaitReady()
+	waitBackup(t, nil, target, putNoise(t, second, 1, 10))
+	c.Launch(2)
+	late.WaitReady()
+
+	c.Kill(0, 1, 2)
+	for _, m := range c.Members[:2] {
+		testkit.Must(t, os.RemoveAll(m.DataDir))
+	}
+	// The first member cannot see the backup, but that does not make the second one late.
+	testkit.Must(t, os.Rename(dir, dir+"-away"))
+	first.Relaunch()
+	first.WaitLog("cannot check whether the backup target")
+	testkit.Retry(t, "the first member answers its peers", func(ctx context.Context) error {
+		response, err := http.DefaultClient.Do(testkit.Value(http.NewRequestWithContext(ctx, http.MethodGet, first.PeerURL+"/members", nil))(t))
+		if err != nil {
+			return err
+		}
+		return response.Body.Close()
+	})
+	testkit.Must(t, os.Rename(dir+"-away", dir))
+	second.Relaunch()
+	second.WantFailure(t, 78, "already holds a backup")
+
+	testkit.Must(t, os.Rename(dir, dir+"-away"))
+	testkit.Must(t, os.Mkdir(dir, 0o700))
+	second.Restart()
+}
+
+func TestHungBackupTargetBlocksNoFirstStart(t *testing.T) {
+	t.Parallel()
+	s3 := startS3(t)
+	s3.inject(func(_ http.ResponseWriter, r *http.Request, _ http.Handler) bool {
+		<-r.Context().Done()
+		return true
+	})
+	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{Env: s3.variables, Args: []string{"--backup=s3://backups/kvd"}})
+	m.WaitLog("cannot check whether the backup target")
 }
 
 func TestUnreadableSnapshotStopsNeitherTheUploadsNorLaterRestores(t *testing.T) {

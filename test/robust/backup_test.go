@@ -277,8 +277,10 @@ func TestBackupListShowsTheOldestGenerationFirst(t *testing.T) {
 	awaitSnapshot("000001-")
 	testkit.Value(m.Client().Put(t.Context(), "key", "value"))(t)
 	m.Stop()
-	testkit.Must(t, os.RemoveAll(m.DataDir)) // A new log starts a new generation.
+	testkit.Must(t, os.RemoveAll(m.DataDir))     // A new log starts a new generation.
+	testkit.Must(t, os.Rename(dir, dir+"-away")) // The member would reject a backup that it can see.
 	m.Restart()
+	testkit.Must(t, os.Rename(dir+"-away", dir))
 	awaitSnapshot("000002-")
 	for _, format := range []string{"simple", "json"} {
 		list := oracle.Kvd(t).MustRun(t, "backup", "list", "file://"+dir, "-w", format)
