@@ -128,7 +128,11 @@ func restoreKeys(ctx context.Context, t *tool, from string, point *pointInTimeFl
 	if err != nil {
 		return explainCancel(err)
 	}
-	if history.Cluster != r.id.String() && !live.otherCluster {
+	isOwn, err := history.BelongsTo(ctx, r.id.String())
+	if err != nil {
+		return explainCancel(err)
+	}
+	if !isOwn && !live.otherCluster {
 		return r.otherClusterError("the backup belongs to cluster " + history.Cluster)
 	}
 	if history.Cluster == r.id.String() && point.before != "" && point.endsAtLatest() {
@@ -141,8 +145,8 @@ func restoreKeys(ctx context.Context, t *tool, from string, point *pointInTimeFl
 }
 
 func (r *keyRestore) otherClusterError(found string) error {
-	return fmt.Errorf("%s, but %s is cluster %s; if this is intended, for example because the cluster has since been "+
-		"restored, add --other-cluster", found, r.endpoint, r.id)
+	return fmt.Errorf("%s, but %s is cluster %s; if this is intended, for example because it is a copy, "+
+		"add --other-cluster", found, r.endpoint, r.id)
 }
 
 func (r *keyRestore) fromSnapshot(ctx context.Context, path string, revision int64) error {
