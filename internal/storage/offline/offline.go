@@ -68,8 +68,21 @@ func (o *Options) open(ctx context.Context, path string) (file *store.File, err 
 		return nil, fmt.Errorf("%w: %s has %s open; stop it first, or work on a snapshot (kvctl snapshot save)",
 			datadir.ErrHeld, datadir.HolderOf(path), path)
 	}
+	if damage, ok := errors.AsType[*store.CorruptError](err); ok && damage.Unrecognized {
+		return nil, unrecognizedError{damage}
+	}
 	return file, err
 }
+
+// unrecognizedError reports a file that may be intact, but of another kind.
+type unrecognizedError struct{ cause *store.CorruptError }
+
+func (e unrecognizedError) Error() string {
+	return e.cause.File + " is not a snapshot or a database, or its beginning is damaged; " +
+		"if it is an archive or is encrypted, unpack or decrypt it first"
+}
+
+func (e unrecognizedError) Unwrap() error { return e.cause }
 
 // checkUncompressed returns an error that names the decompressor if a file is compressed.
 func checkUncompressed(path string) error {
@@ -125,7 +138,9 @@ func decompressorOf(path string) (program string, err error) {
 	if _, err := io.ReadFull(file, start); err != nil {
 		return "", nil // store.Open diagnoses a short file
 	}
-	byMagic := map[string]string{"\x1f\x8b": "gunzip", "\x28\xb5\x2f\xfd": "unzstd", "\xfd7zX": "unxz", "BZh": "bunzip2"}
+	byMagic := map[string]string{
+		"\x1f\x8b": "gunzip", "\x28\xb5\x2f\xfd": "unzstd", "\xfd7zX": "unxz", "BZh": "bunzip2", "PK\x03\x04": "unzip",
+	}
 	for begin, program := range byMagic {
 		if strings.HasPrefix(string(start), begin) {
 			return program, nil

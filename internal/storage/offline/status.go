@@ -35,7 +35,7 @@ var ErrNoDigest = errors.New("no digest at the end of the file")
 // useSnapshotRemedy rewords *err if it reports that the snapshot at path is corrupt. The remedy in a
 // store.CorruptError applies only to a member's own database.
 func useSnapshotRemedy(path string, err *error) {
-	if damage, ok := errors.AsType[*store.CorruptError](*err); ok && damage.File == path {
+	if damage, ok := errors.AsType[*store.CorruptError](*err); ok && damage.File == path && !damage.Unrecognized {
 		*err = fmt.Errorf("%s is corrupt: %s; copy the snapshot again, or use another one", path, damage.Reason)
 	}
 }

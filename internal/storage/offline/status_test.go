@@ -1,6 +1,8 @@
 package offline
 
 import (
+	"archive/zip"
+	"bytes"
 	"compress/gzip"
 	"crypto/sha256"
 	"errors"
@@ -90,15 +92,27 @@ func TestNonDatabaseFilesAreDiagnosed(t *testing.T) {
 	testkit.Must(t, os.WriteFile(empty, nil, 0o600))
 	text := filepath.Join(dir, "text")
 	testkit.Must(t, os.WriteFile(text, []byte(strings.Repeat("hello ", 3000)), 0o600))
+	var archive bytes.Buffer
+	writer := zip.NewWriter(&archive)
+	testkit.Must(t, writer.AddFS(os.DirFS(filepath.Dir(snapshot(t)))))
+	testkit.Must(t, writer.Close())
+	zipped := filepath.Join(dir, "snapshot.zip")
+	testkit.Must(t, os.WriteFile(zipped, archive.Bytes(), 0o600))
 	for path, want := range map[string]string{
 		filepath.Join(dir, "none"): "no such file",
 		dir:                        "is not a file",
 		empty:                      "is empty",
-		text:                       "not a bbolt file",
+		text:                       "is not a snapshot or a database, or its beginning is damaged",
+		zipped:                     "decompress it first: unzip",
 		filepath.Join("..", "store", "testdata", "etcd-3.7.3.db.gz"): "decompress it first: gunzip",
 	} {
-		if _, err := StatusOf(path, Options{}); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("%s: %v", path, err)
+		_, status := StatusOf(path, Options{})
+		_, hash := HashKVOf(path, 0, Options{})
+		_, restore := (&Restore{Snapshot: path, Member: options(t.TempDir())}).Run(t.Context(), Options{})
+		for _, err := range []error{status, hash, restore} {
+			if text := fmt.Sprint(err); !strings.Contains(text, want) || strings.Contains(text, "corrupt") {
+				t.Errorf("%s: %v", path, err)
+			}
 		}
 	}
 }

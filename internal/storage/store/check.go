@@ -92,7 +92,7 @@ func withMapping(file *os.File, path string, read func([]byte) error) (err error
 	}()
 	err = read(data)
 	if f, ok := errors.AsType[*formatError](err); ok {
-		return &CorruptError{File: path, Reason: f.Error()}
+		return &CorruptError{File: path, Reason: f.Error(), Unrecognized: f.unrecognized}
 	}
 	return err
 }

@@ -17,12 +17,15 @@ import (
 const releaseEvery = 16 << 10 // number of pages to read before releasing their memory
 
 // formatError describes a violation of the bbolt file format.
-type formatError struct{ reason string }
+type formatError struct {
+	reason       string
+	unrecognized bool // see CorruptError.Unrecognized
+}
 
 func (e *formatError) Error() string { return e.reason }
 
 func formatErrorf(format string, args ...any) error {
-	return &formatError{fmt.Sprintf(format, args...)}
+	return &formatError{reason: fmt.Sprintf(format, args...)}
 }
 
 // fileChecker validates all pages of a file without using bbolt. It treats the contents as
@@ -60,7 +63,7 @@ func newFileChecker(ctx context.Context, data []byte) (*fileChecker, error) {
 			}
 		}
 		if first == nil {
-			return nil, formatErrorf("both meta pages are invalid, or this is not a bbolt file")
+			return nil, &formatError{reason: "both meta pages are invalid, or this is not a bbolt file", unrecognized: true}
 		}
 	}
 	newest := first
