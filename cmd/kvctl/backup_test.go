@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"math"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -59,5 +60,26 @@ func TestBackupScriptReportsAMissingUserRatherThanAnOutage(t *testing.T) {
 	output, err := backup(t, t.TempDir(), serveDenials(t))
 	if err == nil || !strings.Contains(output, `=root" to system-users`) || strings.Contains(output, "does not respond") {
 		t.Errorf("%v\n%s", err, output)
+	}
+}
+
+func TestBackupScriptKeepsASnapshotWithoutALeaderOutsideItsRetention(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	const good = 14 // the default of KVD_BACKUP_KEEP
+	for day := range good {
+		testkit.Must(t, os.WriteFile(filepath.Join(dir, fmt.Sprintf("kvd-200101%02dT000000Z.db", day+1)), nil, 0o600))
+	}
+	testkit.Must(t, os.WriteFile(filepath.Join(dir, "kvd-20010201T000000Z.db.stale"), nil, 0o600))
+	output, err := backup(t, dir, startLeaderless(t, math.MaxInt64))
+	if err == nil || !strings.Contains(output, "has no leader") || strings.Contains(output, "is verified") {
+		t.Errorf("%v\n%s", err, output)
+	}
+	if files, _ := filepath.Glob(filepath.Join(dir, "kvd-2001*.db")); len(files) != good {
+		t.Errorf("the good snapshots are now %q", files)
+	}
+	stale, _ := filepath.Glob(filepath.Join(dir, "*.stale"))
+	if len(stale) != 1 || !isCompleteSnapshot([]byte(testkit.Read(t, stale[0]))) {
+		t.Errorf("the stale snapshots are %q, want only the new one", stale)
 	}
 }

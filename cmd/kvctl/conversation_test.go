@@ -154,6 +154,10 @@ func (k exchange) hold(t *testing.T, a, b *fake, dir, longer string, run func(*t
 	if namesMember.MatchString(k.source) {
 		asked = slices.DeleteFunc(asked, func(call string) bool { return strings.HasSuffix(call, ".MemberList {}") })
 	}
+	// kvctl checks whether the member has a leader.
+	if strings.HasPrefix(k.source, "snapshot save ") {
+		asked = slices.DeleteFunc(asked, func(call string) bool { return strings.HasSuffix(call, ".Status {}") })
+	}
 	return k.format(asked, r, strings.NewReplacer(a.addr, "$A", b.addr, "$B", dir, ""))
 }
 

@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/signal"
 	"syscall"
+	"time"
 
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -15,6 +16,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/base/atomicfile"
+	"kvd/internal/base/clock"
 	"kvd/internal/base/terminal"
 	"kvd/internal/base/terminal/progress"
 	"kvd/internal/client/snapshotfile"
@@ -37,6 +39,9 @@ the file and "kvd snapshot restore" to restore a cluster from it.
 		Short: "Saves a snapshot of a member's database to a file",
 		Long: `Saves a point-in-time snapshot of one member's database. Of several endpoints, kvctl uses the
 first healthy one. Without quorum, specify exactly one. The file is compatible with etcd's tools.
+
+A member without a leader may lack recent writes. kvctl saves its snapshot, but exits with 1.
+Under the name etcdctl, it only prints a warning.
 
 The snapshot is downloaded to <filename>.part, and is renamed after it has been verified
 and synced to disk. If <filename> is -, the snapshot is written to standard output.
@@ -90,24 +95,46 @@ func runSnapshotSave(p *program, cmd *cobra.Command, args []string) error {
 			return s.clusterError(cli.ExitInterrupted, err)
 		}
 	}
-	server, err := saveSnapshot(ctx, s, c, path)
+	saved, err := saveSnapshot(ctx, s, c, path)
 	if err != nil && errors.Is(ctx.Err(), context.Canceled) {
 		return ctx.Err()
 	}
 	if err != nil {
 		return s.streamFailed(c, cli.ExitInterrupted, err)
 	}
-	report := p.printLine
+	return saved.report(p, path)
+}
+
+// savedSnapshot describes a complete download.
+type savedSnapshot struct {
+	server string // the server's storage version
+	stale  error  // why the snapshot may lack writes; nil if the member had a leader
+}
+
+// report prints the result, and returns an error if the snapshot may be stale.
+func (s savedSnapshot) report(p *program, path string) error {
+	printLine := p.printLine
 	if isOutput(path) { // standard output carries the snapshot
-		report = func(format string, args ...any) error { p.warnf(format+"\n", args...); return nil }
+		printLine = func(format string, args ...any) error { p.warnf(format+"\n", args...); return nil }
 	}
-	if err := report("Snapshot saved at %s", path); err != nil {
+	if err := printLine("Snapshot saved at %s", path); err != nil {
 		return err
 	}
-	if server != "" {
-		return report("Server version %s", server)
+	if s.server != "" {
+		if err := printLine("Server version %s", s.server); err != nil {
+			return err
+		}
 	}
-	return nil
+	if s.stale == nil {
+		return nil
+	}
+	err := cli.Failf(cli.ExitError, "the snapshot is intact, but may lack recent writes, because %v; "+
+		"if the cluster has quorum, save another one from a healthy member", s.stale)
+	if p.etcdctl {
+		p.warnf("Warning: %v\n", err)
+		return nil
+	}
+	return err
 }
 
 // selectSnapshotSource reduces the session's endpoints to one.
@@ -127,17 +154,20 @@ func (s *session) selectSnapshotSource() error {
 	return nil
 }
 
-// saveSnapshot saves the snapshot at path and returns the server's storage version.
-func saveSnapshot(ctx context.Context, s *session, c *clientv3.Client, path string) (server string, err error) {
+// saveSnapshot saves the snapshot at path.
+func saveSnapshot(ctx context.Context, s *session, c *clientv3.Client, path string) (saved savedSnapshot, err error) {
 	err = s.monitor(ctx, s.Spec.Endpoints[0], func(ctx context.Context, m *doctor.Monitor) (err error) {
-		server, err = snapshotfile.Save(ctx, snapshotfile.Options{
+		saved.server, err = snapshotfile.Save(ctx, snapshotfile.Options{
 			Endpoint: s.Spec.Endpoints[0], Stdout: s.out, Tee: m, Logger: s.Logger,
-			ExpectedSize:  func() int64 { return databaseBytes(ctx, s, c) },
+			ExpectedSize: func() (size int64) {
+				size, saved.stale = awaitLeader(ctx, s, c)
+				return size
+			},
 			StartProgress: func(total int64) snapshotfile.Progress { return s.bar("saving", total, progress.Bytes()) },
 		}, c, path)
 		return err
 	})
-	return server, err
+	return saved, err
 }
 
 // outputPath returns the output file for an argument, where "-" means standard output. It returns
@@ -158,18 +188,24 @@ func isOutput(path string) bool {
 	return err == nil && atomicfile.IsStdout(target.Path)
 }
 
-// databaseBytes returns the expected snapshot size for the progress bar. It returns 0 if no bar is
-// shown or the size is unknown.
-func databaseBytes(ctx context.Context, s *session, c *clientv3.Client) int64 {
-	if !s.terminal {
-		return 0
-	}
-	ctx, cancel := context.WithTimeout(ctx, s.Timeout)
-	defer cancel()
-	// c.Status would open another connection.
-	status, err := pb.NewMaintenanceClient(c.ActiveConnection()).Status(ctx, &pb.StatusRequest{}, grpc.WaitForReady(true))
-	if err != nil {
-		return 0
-	}
-	return status.DbSize
+// electionWait is the longest wait for a leader before a download.
+const electionWait = 5 * time.Second
+
+// awaitLeader returns the size of the member's database, and an error unless the member has a leader.
+// It waits for an ordinary election, but leaves half of the timeout for the download.
+func awaitLeader(ctx context.Context, s *session, c *clientv3.Client) (size int64, err error) {
+	maintenance := pb.NewMaintenanceClient(c.ActiveConnection()) // c.Status would open another connection.
+	wait := clock.Backoff{Delay: 100 * time.Millisecond, Limit: min(s.Timeout/2, electionWait)}
+	err = wait.Retry(ctx, func(time.Duration) (bool, error) {
+		status, err := maintenance.Status(ctx, &pb.StatusRequest{}, grpc.WaitForReady(true))
+		if err != nil {
+			return false, fmt.Errorf("the member at %s did not tell whether it has a leader (%w)", s.Spec.Endpoints[0], err)
+		}
+		size = status.GetDbSize()
+		if status.GetLeader() == 0 {
+			return true, fmt.Errorf("the member at %s has no leader", s.Spec.Endpoints[0])
+		}
+		return false, nil
+	})
+	return size, err
 }

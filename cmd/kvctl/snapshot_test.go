@@ -5,14 +5,17 @@ import (
 	"crypto/sha256"
 	"errors"
 	"io"
+	"math"
 	"os"
 	"path/filepath"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"golang.org/x/sys/unix"
+	"google.golang.org/grpc/grpclog"
 	"google.golang.org/grpc/peer"
 
 	"kvd/cmd/internal/cli"
@@ -35,7 +38,7 @@ type recovering struct {
 func (r *recovering) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusResponse, error) {
 	client, _ := peer.FromContext(ctx)
 	r.active.Store(client.Addr.String(), true)
-	return &pb.StatusResponse{}, nil
+	return &pb.StatusResponse{Leader: 1}, nil
 }
 
 func (r *recovering) Snapshot(_ *pb.SnapshotRequest, s pb.Maintenance_SnapshotServer) error {
@@ -142,5 +145,55 @@ func TestSnapshotComesFromAHealthyEndpoint(t *testing.T) {
 	}
 	if r := save(corrupt.addr, corrupt.addr); r.code != cli.ExitInterrupted || r.out != "" || !strings.Contains(r.errs, "CORRUPT") {
 		t.Errorf("without a healthy endpoint: %+v", r)
+	}
+}
+
+// leaderless is a member that has no leader for a number of status requests.
+type leaderless struct {
+	fake
+	remaining atomic.Int64
+}
+
+func startLeaderless(t *testing.T, requests int64) (endpoint string) {
+	t.Helper()
+	m := &leaderless{}
+	m.remaining.Store(requests)
+	return fakeetcd.Start(t, m).Addr
+}
+
+func (l *leaderless) Status(ctx context.Context, r *pb.StatusRequest) (*pb.StatusResponse, error) {
+	status, err := l.fake.Status(ctx, r)
+	if l.remaining.Add(-1) >= 0 {
+		status.Leader = 0
+	}
+	return status, err
+}
+
+func TestSnapshotOfAMemberWithoutALeaderIsKeptButFails(t *testing.T) {
+	t.Parallel()
+	for name, code := range map[string]int{"kvctl": cli.ExitError, "etcdctl": 0} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			path := filepath.Join(t.TempDir(), "db")
+			args := []string{"snapshot", "save", path, "--endpoints", startLeaderless(t, math.MaxInt64)}
+			var errs strings.Builder
+			p := &program{
+				etcdctl: name == "etcdctl", out: io.Discard, errs: &errs,
+				environ: withLongTimeouts(nil, args), grpcLog: func(grpclog.LoggerV2) {},
+			}
+			if got := p.execute(args); got != code {
+				t.Errorf("exit %d, want %d", got, code)
+			}
+			testkit.Contains(t, errs.String(), "may lack recent writes", "has no leader")
+			if !isCompleteSnapshot([]byte(testkit.Read(t, path))) {
+				t.Error("the file is not a snapshot")
+			}
+		})
+	}
+}
+
+func TestSnapshotWaitsForAnElection(t *testing.T) {
+	if r := runWith(nil, "", []string{"snapshot", "save", "-", "--endpoints", startLeaderless(t, 1)}); r.code != 0 {
+		t.Errorf("exit %d: %s", r.code, r.errs)
 	}
 }

@@ -212,12 +212,18 @@ func (c *lateCluster) wantRecoveryOnTheLocalSocket() {
 	t := c.t
 	for _, tool := range []oracle.Binary{oracle.Kvctl(t), oracle.Etcdctl(t)} {
 		for command, want := range map[string]string{
-			"endpoint status":                                   "has not caught up",
-			"get secret --consistency=s":                        "old",
-			"snapshot save " + filepath.Join(t.TempDir(), "db"): "saved",
+			"endpoint status":            "has not caught up",
+			"get secret --consistency=s": "old",
 		} {
 			testkit.Contains(t, tool.MustRun(t, append(strings.Fields(command), "--endpoints=unix://"+c.local, "--command-timeout=1m")...), want)
 		}
+	}
+	save := []string{"snapshot", "save", filepath.Join(t.TempDir(), "db"), "--endpoints=unix://" + c.local, "--command-timeout=1m"}
+	testkit.Contains(t, oracle.Etcdctl(t).MustRun(t, save...), "saved")
+	output, err := oracle.Kvctl(t).Run(t, save...)
+	testkit.Contains(t, output, "saved", "has no leader")
+	if err == nil {
+		t.Error("kvctl has not failed for a snapshot that may be stale")
 	}
 	args := append(c.Net.Hosts[2].Enter(), oracle.Kvctl(t).Path, "doctor", "--endpoints=unix://"+c.local)
 	report, _ := oracle.Binary{Path: args[0]}.Run(t, args[1:]...) // It finds problems.
