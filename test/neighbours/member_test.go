@@ -78,12 +78,12 @@ func startConfined(t *testing.T, server oracle.Binary, data string) *oracle.Memb
 	return oracle.Start(t, server, oracle.Options{
 		DataDir: dir,
 		Args:    []string{"--cors=https://allowed.test:443"},
-		Wrapper: append(memoryLimit(t), "taskset", "-c", twoProcessors(t), "prlimit", fmt.Sprint("--nofile=", openFiles)),
+		Wrapper: append(memoryLimit(t, memoryMax), "taskset", "-c", twoProcessors(t), "prlimit", fmt.Sprint("--nofile=", openFiles)),
 	})
 }
 
-// memoryLimit returns a command that runs its arguments in a control group of memoryMax.
-func memoryLimit(t *testing.T) []string {
+// memoryLimit returns a command that runs its arguments in a control group with a limit in bytes.
+func memoryLimit(t *testing.T, limit int) []string {
 	t.Helper()
 	if os.Geteuid() != 0 {
 		t.Skip("a limit of memory needs root")
@@ -91,27 +91,27 @@ func memoryLimit(t *testing.T) []string {
 	own := regexp.MustCompile(`(?m)^\d+:memory:(.*)$`).FindSubmatch(testkit.Value(os.ReadFile("/proc/self/cgroup"))(t))
 	if own != nil {
 		parent := filepath.Join("/sys/fs/cgroup/memory", string(own[1]))
-		return inNewGroup(t, parent, "memory.limit_in_bytes", "memory.swappiness")
+		return inNewGroup(t, limit, parent, "memory.limit_in_bytes", "memory.swappiness")
 	}
 	if _, err := os.Stat("/run/systemd/system"); err == nil { // The tree of version 2 belongs to systemd.
-		return []string{"systemd-run", "--scope", "--quiet", "-p", fmt.Sprint("MemoryMax=", memoryMax), "-p", "MemorySwapMax=0"}
+		return []string{"systemd-run", "--scope", "--quiet", "-p", fmt.Sprint("MemoryMax=", limit), "-p", "MemorySwapMax=0"}
 	}
 	if _, err := os.Stat("/sys/fs/cgroup/cgroup.controllers"); err != nil {
 		t.Skip("there are no control groups:", err)
 	}
-	return inNewGroup(t, "/sys/fs/cgroup", "memory.max", "memory.swap.max")
+	return inNewGroup(t, limit, "/sys/fs/cgroup", "memory.max", "memory.swap.max")
 }
 
 // inNewGroup creates a control group with a memory limit and without swap, and returns a command that
 // runs its arguments there.
-func inNewGroup(t *testing.T, parent, limitFile, swapFile string) []string {
+func inNewGroup(t *testing.T, limit int, parent, limitFile, swapFile string) []string {
 	t.Helper()
 	group, err := os.MkdirTemp(parent, "kvd-") //nolint:usetesting // a control group, not a directory for files
 	if err != nil {
 		t.Skip("no control group can be made:", err)
 	}
 	t.Cleanup(func() { os.Remove(group) })
-	if err := os.WriteFile(filepath.Join(group, limitFile), fmt.Append(nil, memoryMax), 0); err != nil {
+	if err := os.WriteFile(filepath.Join(group, limitFile), fmt.Append(nil, limit), 0); err != nil {
 		t.Skip("the memory controller is unavailable:", err)
 	}
 	testkit.Must(t, os.WriteFile(filepath.Join(group, swapFile), []byte("0"), 0))

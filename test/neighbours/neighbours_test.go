@@ -37,7 +37,7 @@ const (
 // TestOrdinaryClientIsServedBesideNoisyNeighbors measures a new member with each neighbor, and one with all
 // of them. With -full, it logs the figures for the table in test/bench/README.md.
 func TestOrdinaryClientIsServedBesideNoisyNeighbors(t *testing.T) {
-	memoryLimit(t) // skips
+	memoryLimit(t, memoryMax) // skips
 	kvdData := prepare(t, oracle.Kvd(t))
 	var etcdData string
 	length := time.Second

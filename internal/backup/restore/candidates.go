@@ -58,13 +58,15 @@ func (c *changes) observe(index uint64, at time.Time, events []*mvcc.Event) {
 		m.Changes++
 		m.lastRevision = e.Revision().Main
 	}
-	for _, e := range events {
-		if !c.wanted.matches(e) {
-			continue
-		}
-		count(&all, e)
-		if c.wanted.Deleted || c.wanted.Prefix && c.recent.countsTowardBurst(e, at) {
-			count(&next.Match, e)
+	for _, event := range events {
+		for e := range event.Within(mvcc.AllKeys()) {
+			if !c.wanted.matches(e) {
+				continue
+			}
+			count(&all, e)
+			if c.wanted.Deleted || c.wanted.Prefix && c.recent.countsTowardBurst(e, at) {
+				count(&next.Match, e)
+			}
 		}
 	}
 	if all.Changes > 0 {

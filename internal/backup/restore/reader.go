@@ -187,7 +187,7 @@ type Database struct {
 // ReadSnapshot calls read with the keys that a snapshot file holds at a revision. Revision 0 means
 // the newest.
 func ReadSnapshot(path string, revision int64, read func(*Database) error) error {
-	r, err := openReplay(path, store.Options{ReadOnly: true}, backup.StateOptions{})
+	r, err := openReplay(path, store.Options{ReadOnly: true, DropCacheBytes: mappedBytes}, backup.StateOptions{})
 	if err != nil {
 		return err
 	}

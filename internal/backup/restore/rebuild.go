@@ -61,7 +61,7 @@ func (p *Plan) load(ctx context.Context, to destination, progress Progress) (*re
 	if err != nil {
 		return nil, err
 	}
-	db, err := store.OpenFile(file, store.Options{NoSync: true})
+	db, err := store.OpenFile(file, store.Options{NoSync: true, DropCacheBytes: mappedBytes})
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", p.Snapshot, err)
 	}

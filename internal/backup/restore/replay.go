@@ -1,6 +1,7 @@
 package restore
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 
@@ -21,12 +22,17 @@ const (
 	collectBytes = 64 << 10
 	// rebuildCache is the size of the cache for values that transactions compare.
 	rebuildCache = 16 << 20
+	// mappedBytes is the size of the rows that are read before their pages are unmapped.
+	mappedBytes = 8 << 20
 	// eventBytes estimates the size of an event's row beyond the bytes of its entry.
 	eventBytes = 100
 )
 
 // replay applies entries to a database as a member does, but without Raft. A background goroutine
 // commits the rows of earlier entries while later ones are applied.
+//
+// A replay never sweeps. Bulk deletions therefore stay unsettled, which takes 16 bytes per key
+// instead of an index entry with a history, and changes no result.
 type replay struct {
 	file        *store.File
 	machine     *state.Machine
@@ -55,7 +61,7 @@ func newReplay(file *store.File, m backup.StateOptions) (_ *replay, err error) {
 	defer reader.Close()
 	r := &replay{file: file, recorded: m.Recorded}
 	r.machine, err = state.Load(reader, file.Read, state.Options{
-		Keys: mvcc.Options{CacheBytes: rebuildCache, BulkKeys: -1}, MinLeaseTTL: m.MinLeaseTTL, MaxLearners: m.MaxLearners,
+		Keys: mvcc.Options{CacheBytes: rebuildCache}, MinLeaseTTL: m.MinLeaseTTL, MaxLearners: m.MaxLearners,
 	})
 	return r, err
 }
@@ -152,10 +158,34 @@ func (r *replay) beginCommit() error {
 	go func() {
 		c.done <- func() (err error) {
 			defer store.Catch(&err)
-			return r.file.Commit(store.ConsistentIndex{Index: index, Term: term}, rows...)
+			return commitInParts(r.file, store.ConsistentIndex{Index: index, Term: term}, rows)
 		}()
 	}()
 	return nil
+}
+
+// commitInParts writes batches in commits of limited size, because bbolt needs about 200 bytes per
+// row until a commit ends, and one entry can delete millions of keys. Unlike a member's database,
+// the file may hold half an entry in between: it is discarded unless the replay succeeds.
+func commitInParts(file *store.File, at store.ConsistentIndex, batches []*store.Batch) error {
+	part := &store.Batch{}
+	for _, batch := range batches {
+		for c := range batch.Changes {
+			if c.Deleted {
+				part.Delete(c.Bucket, bytes.Clone(c.Key))
+			} else {
+				part.Put(c.Bucket, bytes.Clone(c.Key), c.Value)
+			}
+			if part.Bytes() < commitBytes {
+				continue
+			}
+			if err := file.Commit(at, part); err != nil {
+				return err
+			}
+			part = &store.Batch{}
+		}
+	}
+	return file.Commit(at, part)
 }
 
 // endCommit waits for the commit in progress, if any.

@@ -1,6 +1,8 @@
 package restore
 
 import (
+	"errors"
+	"fmt"
 	"path/filepath"
 	"testing"
 
@@ -10,6 +12,7 @@ import (
 
 	"kvd/internal/backup"
 	"kvd/internal/state"
+	"kvd/internal/state/mvcc"
 	"kvd/internal/storage/store"
 	"kvd/internal/storage/wal"
 	"kvd/internal/testkit"
@@ -36,4 +39,44 @@ func TestReplayAppliesEntriesOfEtcd34And35(t *testing.T) {
 	}
 	hash := testkit.Value(view.Users.Password("ann"))(t)
 	testkit.Must(t, bcrypt.CompareHashAndPassword(hash, []byte("plaintext")))
+}
+
+// An event per key, or a commit of all tombstones, would each take hundreds of bytes per key.
+func TestReplayOfAMassDeletionMakesOneEventAndSmallCommits(t *testing.T) {
+	const keys, perTxn = 100_000, 1000
+	path := filepath.Join(t.TempDir(), "db")
+	commits, events := 0, 0
+	options := store.Options{NoSync: true, OnCommit: func(store.CommitTimes) { commits++ }}
+	r := testkit.Value(openReplay(path, options, backup.StateOptions{}))(t)
+	apply := func(request *state.Request) {
+		index, _ := r.machine.Applied()
+		entry := &raftpb.Entry{Index: new(index + 1), Term: new(uint64(1)), Data: testkit.Value(state.Encode(request, nil))(t)}
+		testkit.Must(t, r.apply([]*raftpb.Entry{entry}, index+1, 0))
+	}
+	for first := 0; first < keys; first += perTxn {
+		txn := &pb.TxnRequest{}
+		for i := range perTxn {
+			put := &pb.PutRequest{Key: fmt.Appendf(nil, "app/%020d", first+i)}
+			txn.Success = append(txn.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}})
+		}
+		apply(&state.Request{Txn: txn})
+	}
+	testkit.Must(t, errors.Join(r.beginCommit(), r.endCommit()))
+	before := r.machine.Revision()
+	commits = 0
+	r.observe = func(_ uint64, all []*mvcc.Event) { events += len(all) }
+	apply(&state.Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte("app/"), RangeEnd: []byte("app0")}})
+	testkit.Must(t, errors.Join(r.beginCommit(), r.close()))
+	if events != 1 || commits < 2 {
+		t.Errorf("the deletion took %d events and %d commits, want one event and several commits", events, commits)
+	}
+	testkit.Must(t, ReadSnapshot(path, 0, func(d *Database) error {
+		for revision, want := range map[int64]int64{before: keys, before + 1: 0} {
+			count := &pb.RangeRequest{Key: []byte("app/"), RangeEnd: []byte("app0"), Revision: revision, CountOnly: true}
+			if got := testkit.Value(d.Range(count))(t).GetCount(); got != want {
+				t.Errorf("revision %d has %d keys, want %d", revision, got, want)
+			}
+		}
+		return nil
+	}))
 }

@@ -38,6 +38,7 @@ type File struct {
 	measured     atomic.Pointer[time.Time] // when size and inUse were last updated, by Open or a commit
 	measurements atomic.Uint64             // incremented before each update of size and inUse
 	costs        commitCosts
+	readBytes    atomic.Int64 // read since the cache was dropped; see Options.DropCacheBytes
 
 	freeing sync.WaitGroup // goroutines that close replaced files
 }

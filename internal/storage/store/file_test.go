@@ -271,6 +271,20 @@ func TestDropCacheFreesResidentMemory(t *testing.T) {
 	}
 }
 
+func TestReadersDropTheCacheAtTheConfiguredInterval(t *testing.T) {
+	testkit.Slow(t)
+	f := testkit.Value(Open(filepath.Join(t.TempDir(), "db"), Options{NoSync: true, DropCacheBytes: 256 << 10}))(t)
+	defer f.Close()
+	fill(t, f, 0, 80_000)
+	r := testkit.Value(f.Read())(t)
+	defer r.Close()
+	before := residentFileBytes(t)
+	rows := count(t, r)
+	if added := residentFileBytes(t) - before; added > f.Size()/2 || rows != 80_000 {
+		t.Errorf("%d bytes are resident after reading %d rows; the file has %d", added, rows, f.Size())
+	}
+}
+
 func residentFileBytes(t *testing.T) int64 {
 	t.Helper()
 	status := testkit.Value(os.ReadFile("/proc/self/status"))(t)

@@ -35,6 +35,10 @@ type rowGroup struct {
 // noteRow records that a row was read, and calls readAhead for each complete group of rows. The key
 // must be a slice that bbolt returned.
 func (r *fileReader) noteRow(key, value []byte) {
+	if limit := r.file.options.DropCacheBytes; limit > 0 && r.file.readBytes.Add(int64(len(key)+len(value))) >= limit {
+		r.file.readBytes.Store(0)
+		_ = r.dropCache() // The pages only stay mapped.
+	}
 	if r.isPrefetching {
 		return
 	}

@@ -65,6 +65,8 @@ var (
 type CorruptError struct {
 	File   string
 	Reason string
+	// Unrecognized means that nothing identifies the file as a database, so it may never have been one.
+	Unrecognized bool
 }
 
 // Error returns the file name, the reason and the recovery steps.
@@ -137,6 +139,10 @@ type Options struct {
 	Timeout          time.Duration // how long Open waits for the file lock; default 3 s
 	ReadOnly         bool          // open an existing file with a shared lock
 	Mlock            bool          // lock the file in memory, so that no read waits for the disk
+
+	// DropCacheBytes, if positive, makes readers call DropCache whenever they have read this many
+	// bytes of rows. It keeps the resident memory small in a process that reads each row once.
+	DropCacheBytes int64
 
 	// Trim truncates a newly written file after its last page. This saves space if no commit
 	// follows soon.

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -44,21 +45,54 @@ func (r *Result) Tried() int {
 // also have taken effect.
 func (p *Plan) Apply(ctx context.Context, progress func(what string, done, total int64)) (Result, error) {
 	a := &applier{Plan: p, batcher: keys.NewBatcher(txnKeys, txnBytes, write.requestBytes)}
-	for rest := p.writes; len(rest) > 0; {
-		n := a.batcher.Fit(rest)
-		puts, err := a.prepare(ctx, rest[:n])
-		if err == nil {
-			err = a.putAll(ctx, puts)
+	var pending []write
+	flush := func(n int) error {
+		if err := a.regrantLeases(ctx, pending[:n]); err != nil {
+			return err
 		}
-		if err != nil {
-			return a.result, err
+		if err := a.putAll(ctx, pending[:n]); err != nil {
+			return err
 		}
-		rest = rest[n:]
+		pending = slices.Delete(pending, 0, n)
 		if progress != nil {
 			progress("putting keys back", int64(a.result.Tried()), int64(p.Writes))
 		}
+		return nil
 	}
-	return a.result, nil
+	for w, err := range p.readWrites {
+		if err != nil {
+			return a.result, fmt.Errorf("read the backup: %w", err)
+		}
+		pending = append(pending, w)
+		if n := a.batcher.Fit(pending); n < len(pending) {
+			if err := flush(n); err != nil {
+				return a.result, err
+			}
+		}
+	}
+	err := flush(len(pending))
+	return a.result, err
+}
+
+// readWrites yields the planned keys from the source.
+func (p *Plan) readWrites(yield func(write, error) bool) {
+	rest := p.writes
+	position := 0
+	for kv, err := range keys.Current(p.source.Range, p.prefix) {
+		switch {
+		case len(rest) == 0:
+			return
+		case err != nil:
+			yield(write{}, err)
+			return
+		case position == rest[0].position:
+			if !yield(write{kv.GetKey(), rest[0].revision, kv}, nil) {
+				return
+			}
+			rest = rest[1:]
+		}
+		position++
+	}
 }
 
 // applier is the state of one call to Apply.
@@ -68,29 +102,23 @@ type applier struct {
 	result  Result
 }
 
-// prepare reads the values of the writes and grants their leases. Leases are granted as late as
-// possible, because their TTL starts to run immediately.
-func (a *applier) prepare(ctx context.Context, writes []write) (puts []write, err error) {
+// regrantLeases grants the ended leases of the writes. Leases are granted as late as possible,
+// because their TTL starts to run immediately.
+func (a *applier) regrantLeases(ctx context.Context, writes []write) error {
 	for _, w := range writes {
-		response, err := a.source.Range(&pb.RangeRequest{Key: w.key})
-		if err != nil {
-			return nil, fmt.Errorf("read %q from the backup: %w", w.key, err)
-		}
-		kv := response.GetKvs()[0]
-		if ttl := a.leases[kv.GetLease()].regrant; ttl > 0 {
-			_, err := callWithRetry(ctx, a.cluster.Leases.LeaseGrant, &pb.LeaseGrantRequest{ID: kv.GetLease(), TTL: ttl})
+		id := w.kv.GetLease()
+		if ttl := a.leases[id].regrant; ttl > 0 {
+			_, err := callWithRetry(ctx, a.cluster.Leases.LeaseGrant, &pb.LeaseGrantRequest{ID: id, TTL: ttl})
 			if err != nil && !is(err, rpctypes.ErrLeaseExist) {
-				return nil, fmt.Errorf("grant lease %016x again: %w", kv.GetLease(), rpctypes.Error(err))
+				return fmt.Errorf("grant lease %016x again: %w", id, rpctypes.Error(err))
 			}
-			a.leases[kv.GetLease()] = lease{usable: true}
+			a.leases[id] = lease{usable: true}
 		}
-		w.kv = kv
-		puts = append(puts, w)
 	}
-	return puts, nil
+	return nil
 }
 
-// putAll writes prepared keys, in as many transactions as the cluster requires.
+// putAll writes keys, in as many transactions as the cluster requires.
 func (a *applier) putAll(ctx context.Context, puts []write) error {
 	var first []byte // of the latest transaction
 	err := a.batcher.Send(puts, func(part []write) error {

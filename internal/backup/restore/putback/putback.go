@@ -64,21 +64,28 @@ type Plan struct {
 	Regrants int   `json:"regrants"` // number of leases to grant again
 
 	source  Source
+	prefix  string
 	cluster Cluster
-	writes  []write
+	writes  []planned // in key order
 	leases  map[int64]lease
 }
 
-// write is a key to put back. Its value is read from the source only when the key is written.
+// planned refers to a key to put back. A plan can have millions of them, so it holds neither names
+// nor values, and Apply reads the source again.
+type planned struct {
+	position int   // among the source's keys with the prefix
+	revision int64 // the key's mod revision in the cluster; 0 if it does not exist
+}
+
+// write is a planned key with its name and value.
 type write struct {
 	key      []byte
-	size     int
-	revision int64            // the key's mod revision in the cluster; 0 if it does not exist
-	kv       *mvccpb.KeyValue // nil in the plan; set in the copies that prepare returns
+	revision int64
+	kv       *mvccpb.KeyValue
 }
 
 // requestBytes counts the key twice, because the comparison repeats it.
-func (w write) requestBytes() int { return w.size + len(w.key) }
+func (w write) requestBytes() int { return 2*len(w.key) + len(w.kv.GetValue()) }
 
 // lease is the status in the cluster of a lease from the source.
 type lease struct {
@@ -88,32 +95,34 @@ type lease struct {
 
 // Compare compares the source with the cluster and returns a plan. It writes nothing.
 func Compare(ctx context.Context, source Source, cluster Cluster, o Options) (*Plan, error) {
-	p := &Plan{source: source, cluster: cluster, leases: map[int64]lease{0: {usable: true}}}
+	p := &Plan{source: source, prefix: o.Prefix, cluster: cluster, leases: map[int64]lease{0: {usable: true}}}
+	position := 0
 	for pair, err := range keys.Pairs(keys.Current(source.Range, o.Prefix), keys.Current(cluster.Reader(ctx), o.Prefix)) {
 		switch {
 		case err != nil:
 			return nil, fmt.Errorf("compare the keys: %w", rpctypes.Error(err))
 		case pair.Old == nil:
 			p.Added.add(pair.New.GetKey())
+			continue
 		case pair.New == nil:
-			err = p.addWrite(ctx, &p.Missing, pair.Old, 0, o)
+			err = p.addWrite(ctx, &p.Missing, pair.Old, planned{position, 0}, o)
 		case !pair.Changed():
 			p.Unchanged.add(pair.Old.GetKey())
 		case o.Overwrite:
-			err = p.addWrite(ctx, &p.Changed, pair.Old, pair.New.GetModRevision(), o)
+			err = p.addWrite(ctx, &p.Changed, pair.Old, planned{position, pair.New.GetModRevision()}, o)
 		default:
 			p.Changed.add(pair.Old.GetKey())
 		}
 		if err != nil {
 			return nil, err
 		}
+		position++
 	}
 	return p, nil
 }
 
-// addWrite adds a key to the plan and to group, unless its lease is unusable. The parameter over is
-// the mod revision that the key must still have when it is written.
-func (p *Plan) addWrite(ctx context.Context, group *Group, kv *mvccpb.KeyValue, over int64, o Options) error {
+// addWrite adds a key to the plan and to group, unless its lease is unusable.
+func (p *Plan) addWrite(ctx context.Context, group *Group, kv *mvccpb.KeyValue, w planned, o Options) error {
 	l, known := p.leases[kv.GetLease()]
 	if !known {
 		response, err := callWithRetry(ctx, p.cluster.Leases.LeaseTimeToLive, &pb.LeaseTimeToLiveRequest{ID: kv.GetLease()})
@@ -131,10 +140,9 @@ func (p *Plan) addWrite(ctx context.Context, group *Group, kv *mvccpb.KeyValue, 
 		p.LeaseEnded.add(kv.GetKey())
 		return nil
 	}
-	w := write{key: kv.GetKey(), size: len(kv.GetKey()) + len(kv.GetValue()), revision: over}
-	group.add(w.key)
+	group.add(kv.GetKey())
 	p.writes = append(p.writes, w)
 	p.Writes++
-	p.Bytes += int64(w.size)
+	p.Bytes += int64(len(kv.GetKey()) + len(kv.GetValue()))
 	return nil
 }
