@@ -395,10 +395,11 @@ image: release-files ## build the container image for ARCHES (amd64 arm64) into 
 
 DOCKER ?= docker
 .PHONY: compose-setup
-compose-setup: ## build the image, load it into DOCKER (docker), and create the secrets for packaging/containers/compose.yaml
+compose-setup: ## build the image, load it into DOCKER (docker), and create the secrets and the backup volume for packaging/containers/compose.yaml
 	$(MAKE) image ARCHES=$(ARCH)
 	$(DOCKER) load -i $(DIST)/kvd-image-$(VERSION)-$(ARCH).tar
 	$(DOCKER) tag $(IMAGE):$(VERSION) localhost/kvd:example
+	$(DOCKER) volume inspect containers_backup >/dev/null 2>&1 || $(DOCKER) volume create containers_backup
 	packaging/containers/create-secrets
 
 .PHONY: package-again

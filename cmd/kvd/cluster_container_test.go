@@ -13,6 +13,7 @@ import (
 	"kvd/internal/config"
 	"kvd/internal/storage/vfs"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/backuptest"
 )
 
 // newContainer returns a host whose member has only variables, and no systemctl.
@@ -67,7 +68,7 @@ func TestContainerRecoversFromQuorumLoss(t *testing.T) {
 	wantExit(t, two.inContainer(t, rejoin+" --yes"), 0, "Start kvd now")
 }
 
-func TestContainerRestoresAndIsToldItsNewBackupTarget(t *testing.T) {
+func TestContainerRestoresAndContinuesItsBackup(t *testing.T) {
 	t.Parallel()
 	h, dir := newContainer(t, "one"), t.TempDir()
 	h.environ = append(h.environ, "KVD_BACKUP=file://"+dir)
@@ -79,14 +80,18 @@ func TestContainerRestoresAndIsToldItsNewBackupTarget(t *testing.T) {
 	h.member.stop(t)
 	testkit.Must(t, os.RemoveAll(h.data()))
 
-	const variable = "KVD_BACKUP=file://"
-	wantExit(t, h.inContainer(t, restore), 0, "Restored cluster", variable)
-	repeated := wantExit(t, h.inContainer(t, restore), 0, "already restored", variable)
-	dir = regexp.MustCompile(variable + "(.*)").FindStringSubmatch(repeated)[1]
-	h.environ = append(h.environ, variable+dir)
+	advice := wantExit(t, h.inContainer(t, restore), 0, "Restored cluster")
+	advice += wantExit(t, h.inContainer(t, restore), 0, "already restored")
+	if strings.Contains(advice, "KVD_BACKUP=") {
+		t.Errorf("the advice changes the backup target:\n%s", advice)
+	}
 	startContainers(t, h)
 	h.wantGreeting(t)
-	testkit.Eventually(t, "a backup of the restored cluster", hasBackup)
+	written := testkit.Value(h.client(t).Put(boundedContext(t), "greeting", "again"))(t)
+	testkit.Eventually(t, "the same target has the restored cluster's write", func() bool {
+		newest, _ := backuptest.History(t, dir).Generations[0].Newest()
+		return newest.Revision >= written.Header.Revision
+	})
 }
 
 func TestContainerIsToldWhichSettingsItLacks(t *testing.T) {

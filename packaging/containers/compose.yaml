@@ -73,6 +73,8 @@ volumes:
   kvd2:
   kvd3:
   backup:
+    external: true # "docker compose down -v" does not delete it. Create it with "docker volume create".
+    name: ${COMPOSE_PROJECT_NAME:-containers}_backup
 
 secrets:
   root-password:

@@ -114,7 +114,8 @@ func testComposeFile(h composeHost) {
 	keepsWrites("renewing the certificates", func() { h.expectRenewal("./create-secrets", h.address("kvd1")) })
 	keepsWrites("a volume that is lost while the cluster is down", func() { h.loseVolume("down") })
 	h.step("a plaintext cluster also rejects an anonymous read", func() {
-		h.compose("docker compose down -v && rm .env; " + h.guideBlock("sed -i") + "docker compose up -d")
+		h.compose("docker compose down -v && rm .env && docker volume rm containers_backup && docker volume create containers_backup")
+		h.compose(h.guideBlock("sed -i") + "docker compose up -d")
 		h.awaitSecured()
 		h.expect("curl -sS http://127.0.0.1:2379/health", `"health":"true"`)
 	})

@@ -64,7 +64,7 @@ func testComposeRecipes(h composeHost) {
 	c := exampleCluster{h.engineHost, composeServices, func(member string) string {
 		return inExamples + "docker exec -i $(" + inspectService(member, "{{.Id}}") + ") "
 	}}
-	target := "file:///var/backups/kvd"
+	const target = "file:///var/backups/kvd"
 	atTerminal := func(script string) string { return h.compose(h.confirming(h.forVersion(script))) }
 	startMembers := func(survivor, color string) {
 		h.expectNot(inExamples+"survivor="+survivor+"\n"+h.forVersion(h.recipe("for member in kvd1")), "this host's backup target")
@@ -72,14 +72,11 @@ func testComposeRecipes(h composeHost) {
 		c.expectOneCluster(color)
 	}
 	restore := func(flags string) {
-		out := atTerminal(strings.Replace(h.recipe("survivor=kvd1"), "file:///var/backups/kvd", target+flags, 1))
-		line := regexp.MustCompile(`KVD_BACKUP=\S+`).FindString(out)
-		h.compose("printf %s " + line + " >>.env") // Some editors write no final line break.
-		_, target, _ = strings.Cut(line, "=")
+		atTerminal(strings.Replace(h.recipe("survivor=kvd1"), target, target+flags, 1))
 	}
 	h.step("a cluster adopts a new image without losing a write", func() {
 		h.run("docker load -i " + h.archive + " && docker tag " + h.image + " localhost/kvd:example")
-		h.compose("./create-secrets && docker compose up -d")
+		h.compose("./create-secrets && docker volume create containers_backup && docker compose up -d")
 		h.awaitSecured()
 		writer := h.startWriter("127.0.0.1", "https://127.0.0.1:2379", "https://127.0.0.1:22379", "https://127.0.0.1:32379")
 		h.run("docker commit --change 'LABEL changed=yes' $(docker create " + h.image + ") localhost/kvd:example")
@@ -111,8 +108,8 @@ func testComposeRecipes(h composeHost) {
 		startMembers("kvd3", "blue")
 		c.putAndAwaitBackup("green", target)
 	})
-	h.step("the cluster is restored, and empty members that start too early form no second one", func() {
-		h.compose("docker compose down && docker volume rm containers_kvd1 containers_kvd2 containers_kvd3 && rm .env")
+	h.step("the backup survives down -v and is restored, and empty members that start too early form no second one", func() {
+		h.compose("docker compose down -v && rm .env")
 		restore("")
 		h.compose("docker compose up -d kvd2 kvd3")
 		for _, service := range []string{"kvd2", "kvd3"} {
@@ -205,7 +202,7 @@ func TestEngineKubernetesFollowsTheRecoveryGuide(t *testing.T) {
 	})
 	h.step("the cluster is restored", func() {
 		loseVolumes(pods...)
-		follow("survivor=0", "restore.log", "green")
+		follow("survivor=0", `"$(target)" --yes`, "green")
 		c.putAndAwaitBackup("yellow", target)
 	})
 }
