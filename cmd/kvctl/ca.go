@@ -30,9 +30,8 @@ func newAuthorityCommand(p *program) *cobra.Command {
 		Long: `Shows or changes the settings of the built-in CA. A signer is a member that holds the
 CA keys and can issue certificates.
 
-With --signers=several, a three-member cluster has two signers and a five-member cluster
-has three. This is the default for a new cluster. If a signer is removed or is down for a
-day, another member receives the keys.
+With --signers=several, every voter is a signer, so any of them can be the survivor of a
+recovery. This is the default.
 
 With --signers=one, only this member keeps the keys, and the other members delete their
 copies. In that case, back up <data-dir>/authority.`,
@@ -50,7 +49,7 @@ copies. In that case, back up <data-dir>/authority.`,
 			return s.printLine("%s", describePolicy(now))
 		}),
 	}
-	cmd.Flags().StringVar(&wanted.Signers, "signers", "", "number of members that hold the CA keys: one or several")
+	cmd.Flags().StringVar(&wanted.Signers, "signers", "", "which members hold the CA keys: one, or several for every voter")
 	cmd.Flags().DurationVar(&life, "certificate-life", 0, "new lifetime of member certificates (initially 2160h, which is 90 days)")
 	_ = cmd.RegisterFlagCompletionFunc("signers", cli.OneOf("one", "several")) // the flag is declared above
 	return cmd

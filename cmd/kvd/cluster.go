@@ -97,6 +97,10 @@ certificates from the cluster, writes the settings to
 the member has caught up and become a voter. The command verifies that a server
 belongs to the cluster before it sends the token's secret or any other data.
 
+A new host inherits the cluster's settings, such as the backup, the audit log,
+compaction and the limits, unless it has set them itself. If it lacks a file that
+they need, the command says so and changes nothing.
+
 You can also run this command on an existing member to get new certificates. Do
 so if the member's address has changed, or if its certificates are lost or were
 issued by an earlier CA. The member keeps its data.
@@ -137,7 +141,7 @@ func newClusterJoinCommand(t *tool) *cobra.Command {
 	cmd.Flags().BoolVar(&o.Spare, "spare", false,
 		"Join as a spare, which holds all data and votes only after autopilot promotes it in place of a dead voter")
 	cmd.Flags().BoolVar(&o.TieBreaker, "tie-breaker", false, "Join as the tie-breaker for two main hosts. "+
-		"It votes and stores all data, but does not stay leader and holds no CA keys")
+		"It votes and stores all data, but does not stay leader")
 	o.bindExternal(cmd)
 	cmd.Flags().DurationVar(&o.Wait, "wait", 10*time.Minute, "How long to wait for the member to become a voter")
 	o.deferFlagErrors(cmd, t)

@@ -28,12 +28,12 @@ func ClusterFile(file string) string { return filepath.Join(DropInDir(file), "cl
 // The member's identity and its TLS settings never yield, because an old template could restore others.
 func overridesClusterFile(option, value string) bool {
 	switch option {
-	case "auto-compaction-retention", "auto-compaction-mode", "auto-rejoin", "autopilot", "dead-after", "spare", "leader-priority":
+	case "spare", "leader-priority":
 		return true
 	case "listen-client-urls", "advertise-client-urls":
 		return !strings.Contains(value, "http://")
 	}
-	return false
+	return IsInherited(option)
 }
 
 // Preview is like LoadForTools for a configuration file, as if the files in texts had that content.

@@ -11,9 +11,12 @@ type Setting struct{ Name, Value string }
 
 // String formats the setting as a line of TOML.
 func (s Setting) String() string {
-	o := optionNamed(s.Name)
-	if _, numeric := o.value.(number[uint]); numeric || o.isBoolean() {
-		return s.Name + " = " + s.Value
+	v := optionNamed(s.Name).value
+	switch v.(type) {
+	case boolean, number[int], number[uint], number[uint32], number[uint64], wholeUnits, size:
+		if v.set(s.Value) == nil {
+			return s.Name + " = " + v.text()
+		}
 	}
 	return s.Name + " = " + tomlText(s.Value)
 }

@@ -239,6 +239,7 @@ certificates among them. The [rarely needed](#rarely-needed) options are listed 
   source. Both accept ` + "`--json`" + `. When run from a terminal, these commands and ` + "`kvd member rejoin`" + ` do not check
   credentials, and they assume the data directory of the packaged units: ` + "`/var/lib/kvd`" + ` for ` + "`/etc/kvd/kvd.toml`" + `,
   and ` + "`/var/lib/kvd/NAME`" + ` for ` + "`/etc/kvd/NAME.toml`" + `.
+- **A joining host** gets the options marked *inherited* [from its cluster](../guides/cluster-membership.md#add-a-member).
 - **SIGHUP** reloads the configuration and applies the options marked *reloadable*.
 `)
 	for _, c := range chapters() {
@@ -259,6 +260,9 @@ func (o *option) marks() string {
 	text := ""
 	if o.is(kvdOnly) {
 		text += " *kvd*"
+	}
+	if o.isInherited() {
+		text += " *inherited*"
 	}
 	if o.is(reloadable) {
 		text += " *reloadable*"

@@ -40,7 +40,8 @@ const (
 	secret                             // the value is redacted in output
 	path                               // a file; "credential:NAME" is resolved
 	notInFile                          // cannot be set in the file
-	clusterWide                        // should be the same on all members; see ClusterWide
+	clusterWide                        // should be the same on all members, and is inherited; see ClusterWide
+	inherited                          // a joining host copies it, although members may differ; see Shared
 )
 
 // option describes one configuration option.

@@ -31,10 +31,11 @@ func clusterOptions(c *Config) []*option {
 		},
 		{
 			name: "strict-reconfig-check", value: boolean{&c.Cluster.StrictReconfig}, defaultText: "true",
-			help: "Rejects membership changes that would cause a loss of quorum.",
+			flags: inherited,
+			help:  "Rejects membership changes that would cause a loss of quorum.",
 		},
 		{
-			name: "pre-vote", value: boolean{&c.Raft.PreVote}, defaultText: "true",
+			name: "pre-vote", value: boolean{&c.Raft.PreVote}, defaultText: "true", flags: inherited,
 			help: "Enables the Raft pre-vote phase, which prevents a member from disrupting the cluster when it " +
 				"returns from a network partition.",
 		},
@@ -137,7 +138,7 @@ func discoveryOptions(c *Config) []*option {
 func healingOptions(c *Config) []*option {
 	return []*option{
 		{
-			name: "auto-rejoin", value: boolean{&c.Healing.AutoRejoin}, defaultText: "false", flags: kvdOnly,
+			name: "auto-rejoin", value: boolean{&c.Healing.AutoRejoin}, defaultText: "false", flags: kvdOnly | inherited,
 			help: "Makes a member whose data is missing or damaged replace itself under a new member ID, " +
 				"while the other members have quorum. A new cluster then starts only when all its initial members are " +
 				"running. Enable it on all members.",
@@ -149,7 +150,7 @@ func healingOptions(c *Config) []*option {
 				"/var/lib/kvd-rejoin in the packaged service, and otherwise data-dir with the suffix -rejoin.",
 		},
 		{
-			name: "auto-rejoin-interval", value: duration{&c.Healing.RejoinInterval}, defaultText: "1h", flags: kvdOnly,
+			name: "auto-rejoin-interval", value: duration{&c.Healing.RejoinInterval}, defaultText: "1h", flags: kvdOnly | inherited,
 			help: "Minimum time between two automatic replacements of one member, so that a failing disk does not " +
 				"cause endless snapshots. The member that performs the replacement also applies its own setting.",
 		},
@@ -175,7 +176,7 @@ func healingOptions(c *Config) []*option {
 			flags: kvdOnly,
 			help: "Preference for this member as the leader. A leader transfers leadership to a healthy voter with a " +
 				"higher priority. A member with priority 0 is a tie-breaker: it can win an election, but then transfers " +
-				"leadership as soon as such a voter is available. It does not become a signer of the built-in CA.",
+				"leadership as soon as such a voter is available.",
 		},
 	}
 }

@@ -102,12 +102,13 @@ func memberOptions(c *Config) []*option {
 		},
 		{
 			name: "max-concurrent-streams", value: number[uint32]{&c.Limits.ConcurrentStreams}, defaultText: "4294967295",
-			accepts: "number of streams",
-			help:    "Maximum number of concurrent streams on each client connection.",
+			accepts: "number of streams", flags: inherited,
+			help: "Maximum number of concurrent streams on each client connection.",
 		},
 		{
 			name: "grpc-keepalive-min-time", value: duration{&c.GRPC.KeepAliveMinTime}, defaultText: "5s",
-			help: "Minimum interval between a client's keepalive pings. kvd disconnects clients that ping more often.",
+			flags: inherited,
+			help:  "Minimum interval between a client's keepalive pings. kvd disconnects clients that ping more often.",
 		},
 		{
 			name: "grpc-keepalive-interval", value: duration{&c.GRPC.KeepAliveInterval}, defaultText: "2h",

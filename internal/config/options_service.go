@@ -12,7 +12,8 @@ func authOptions(c *Config) []*option {
 		},
 		{
 			name: "bcrypt-cost", value: number[int]{&c.Auth.BcryptCost}, defaultText: "10", accepts: "4 to 31",
-			help: "bcrypt cost factor for hashing passwords. Higher values make both password guessing and logins slower.",
+			flags: inherited,
+			help:  "bcrypt cost factor for hashing passwords. Higher values make both password guessing and logins slower.",
 		},
 		{
 			name: "auth-token-ttl", value: wholeUnits{&c.Auth.TokenTTL, time.Second}, defaultText: "300", flags: clusterWide,
@@ -113,22 +114,25 @@ func featureOptions(c *Config) []*option {
 	return []*option{
 		{
 			name: "corrupt-check-time", value: duration{&c.Checks.CorruptInterval}, defaultText: "10m",
+			flags: inherited,
 			help: "Interval between corruption checks, which verify that all members have the same data. " +
 				"After each check, the leader waits at least 20 times as long as the check took. " +
 				"0 disables the checks. In etcd, they are disabled by default.",
 		},
 		{
 			name: "compact-hash-check-time", value: duration{&c.Checks.CompactHashInterval}, defaultText: "1m",
+			flags: inherited,
 			help: "Interval between comparisons of the hashes that members compute during compaction. " +
 				"Ignored if the CompactHashCheck feature gate is disabled.",
 		},
 		{
 			name: "compaction-batch-limit", value: number[int]{&c.Compaction.BatchLimit}, defaultText: "1000",
-			accepts: "number of revisions",
-			help:    "Maximum number of revisions that compaction removes in one batch. 0 selects the default.",
+			accepts: "number of revisions", flags: inherited,
+			help: "Maximum number of revisions that compaction removes in one batch. 0 selects the default.",
 		},
 		{
 			name: "compaction-sleep-interval", value: duration{&c.Compaction.SleepInterval}, defaultText: "10ms",
+			flags: inherited,
 			help: "Minimum pause between compaction batches. After a slow batch, the pause can be up to three times as " +
 				"long. Each batch also waits until the previous one is on disk. With the default batch limit and interval, a batch that " +
 				"would rewrite much of the database is split, and so is its pause. A longer interval than the default, " +
@@ -136,6 +140,7 @@ func featureOptions(c *Config) []*option {
 		},
 		{
 			name: "watch-progress-notify-interval", value: duration{&c.Watch.ProgressInterval}, defaultText: "10m",
+			flags: inherited,
 			help: "Interval between progress notifications for idle watchers that request them. The minimum is 100ms. " +
 				"0 selects the default.",
 		},
@@ -207,7 +212,7 @@ func extensionOptions(c *Config) []*option {
 		},
 		{
 			name: "max-inflight-requests", value: number[uint]{&c.Limits.Inflight}, defaultText: "16384",
-			accepts: "1 to 1000000", flags: kvdOnly,
+			accepts: "1 to 1000000", flags: kvdOnly | inherited,
 			help: "Maximum number of concurrent requests across all clients. " +
 				"Further requests wait up to the request timeout and are then rejected (ResourceExhausted). " +
 				"Large range requests may use up to 25% of the limit. Writes and small range requests may use up to " +
@@ -215,14 +220,14 @@ func extensionOptions(c *Config) []*option {
 				"and for clients that use less than their fair share.",
 		},
 		{
-			name: "max-txn-keys", value: number[uint]{&c.Limits.TxnKeys}, defaultText: "200000", flags: kvdOnly,
+			name: "max-txn-keys", value: number[uint]{&c.Limits.TxnKeys}, defaultText: "200000", flags: kvdOnly | inherited,
 			help: "Maximum number of keys that a write transaction may visit in its comparisons and operations, " +
 				"including nested ones. Each key may be compared once, read once and deleted once without counting " +
 				"toward the limit. Count-only reads never count. A transaction that exceeds the limit is rejected " +
 				"(ResourceExhausted), because it would block all other writes on every member. 0 means no limit.",
 		},
 		{
-			name: "max-watchers", value: number[int]{&c.Limits.Watchers}, defaultText: "0", flags: kvdOnly,
+			name: "max-watchers", value: number[int]{&c.Limits.Watchers}, defaultText: "0", flags: kvdOnly | inherited,
 			help: "Maximum number of watchers across all clients. One user or host may use the whole limit. " +
 				"Once the limit is reached, a reserve of 25% remains for clients that have no more watchers than what " +
 				"is left of that reserve. 0 selects the number of watchers that fit in 1/16 of the heap, " +
@@ -241,42 +246,44 @@ func extensionOptions(c *Config) []*option {
 				"Their names are then visible to any client that can read /metrics.",
 		},
 		{
-			name: "audit-log", value: text{&c.Log.Audit}, defaultText: "none", accepts: "none, writes or all", flags: kvdOnly,
+			name: "audit-log", value: text{&c.Log.Audit}, defaultText: "none", accepts: "none, writes or all",
+			flags: kvdOnly | inherited,
 			help: "Selects the requests to record in the audit log, with their caller, keys and result. " +
 				"With 'writes', kvd logs changes and denied requests. With 'all', it also logs reads. " +
 				"The values of keys are never logged.",
 		},
 		{
-			name: "range-memory-bytes", value: size{&c.Limits.RangeBytes, false}, defaultText: "1GiB", flags: kvdOnly,
+			name: "range-memory-bytes", value: size{&c.Limits.RangeBytes, false}, defaultText: "1GiB", flags: kvdOnly | inherited,
 			help: "Maximum memory for range responses that have not been sent yet, across all clients. " +
 				"Values returned by writes also count. A request waits up to 30 seconds for memory. A request whose " +
 				"response can never fit is rejected (ResourceExhausted) before it takes effect. 0 means no limit.",
 		},
 		{
-			name: "watch-stall-timeout", value: duration{&c.Watch.StallTimeout}, defaultText: "5m", flags: kvdOnly,
+			name: "watch-stall-timeout", value: duration{&c.Watch.StallTimeout}, defaultText: "5m", flags: kvdOnly | inherited,
 			help: "Time after which kvd cancels a watch, snapshot or streamed range whose client has stopped reading. " +
 				"Clients resume a watch from where it stopped. 0 disables the timeout.",
 		},
 		{
-			name: "quota-index-bytes", value: size{&c.Store.IndexQuotaBytes, true}, defaultText: "0", flags: kvdOnly,
+			name: "quota-index-bytes", value: size{&c.Store.IndexQuotaBytes, true}, defaultText: "0", flags: kvdOnly | inherited,
 			help: "Memory quota for the index of keys and their history. When it is reached, kvd raises the NOSPACE " +
 				"alarm and rejects writes. 0 selects half of the heap, or two thirds of the host's memory if kvd has " +
 				"no memory limit. A negative value disables the quota.",
 		},
 		{
-			name: "auto-disarm-nospace", value: boolean{&c.Store.AutoDisarm}, defaultText: "true", flags: kvdOnly,
+			name: "auto-disarm-nospace", value: boolean{&c.Store.AutoDisarm}, defaultText: "true", flags: kvdOnly | inherited,
 			help: "Disarms this member's NOSPACE alarm automatically when usage falls below 90% of the quota. " +
 				"If false, an operator must disarm the alarm, as in etcd.",
 		},
 		{
 			name: "auto-defrag-free-percent", value: number[uint]{&c.Store.DefragFreePercent}, defaultText: "50",
-			accepts: "0 to 100", flags: kvdOnly,
+			accepts: "0 to 100", flags: kvdOnly | inherited,
 			help: "Percentage of free space in the database file that triggers automatic defragmentation. " +
 				"Members defragment one at a time, the leader last, and continue to serve requests. " +
 				"0 disables automatic defragmentation.",
 		},
 		{
-			name: "auto-defrag-free-bytes", value: size{&c.Store.DefragFreeBytes, false}, defaultText: "256MiB", flags: kvdOnly,
+			name: "auto-defrag-free-bytes", value: size{&c.Store.DefragFreeBytes, false}, defaultText: "256MiB",
+			flags: kvdOnly | inherited,
 			help: "Minimum free space in the database file for automatic defragmentation. " +
 				"Both this threshold and auto-defrag-free-percent must be reached.",
 		},
@@ -302,24 +309,25 @@ func extensionOptions(c *Config) []*option {
 				"the key. To rotate the key, add the new one above the old one. Use the same value on all members.",
 		},
 		{
-			name: "backup-keep-all", value: number[uint]{&c.Backup.KeepAll}, defaultText: "2", accepts: "days", flags: kvdOnly,
+			name: "backup-keep-all", value: number[uint]{&c.Backup.KeepAll}, defaultText: "2", accepts: "days",
+			flags: kvdOnly | inherited,
 			help: "Number of days for which every point in time can be restored, counted back from the newest backup. " +
 				"Days without uploads do not count. 0 retains everything forever.",
 		},
 		{
 			name: "backup-keep-daily", value: number[uint]{&c.Backup.KeepDaily}, defaultText: "30", accepts: "days",
-			flags: kvdOnly,
+			flags: kvdOnly | inherited,
 			help:  "Number of days for which one snapshot per day is retained, counted back from the newest backup.",
 		},
 		{
-			name: "backup-keep-log", value: size{&c.Backup.KeepLog, false}, defaultText: "1GiB", flags: kvdOnly,
+			name: "backup-keep-log", value: size{&c.Backup.KeepLog, false}, defaultText: "1GiB", flags: kvdOnly | inherited,
 			help: "Maximum size of the WAL while a backup target is unreachable. " +
 				"Up to this size, kvd keeps WAL files that max-wals would remove. If the limit is exceeded, " +
 				"the backup has a gap until the next snapshot. Followers always retain this much WAL, because any of " +
 				"them may become the leader. No extra WAL is retained while the disk has less than 1 GiB free.",
 		},
 		{
-			name: "backup-verify", value: boolean{&c.Backup.Verify}, defaultText: "true", flags: kvdOnly,
+			name: "backup-verify", value: boolean{&c.Backup.Verify}, defaultText: "true", flags: kvdOnly | inherited,
 			help: "Verifies the newest backup every night by restoring it next to the leader's data and comparing it " +
 				"with the cluster. This needs free disk space for a second copy of the database. " +
 				"While verification fails, no old data is removed from the backup.",

@@ -7,11 +7,9 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
-	"maps"
 	"net/http"
 	"os"
 	"path/filepath"
-	"strings"
 
 	"github.com/prometheus/client_golang/prometheus"
 
@@ -51,6 +49,8 @@ type certManager interface {
 	endpoints() []localEndpoint
 	// lacksCAKeys returns the value of rolling.Role.LacksCAKeys.
 	lacksCAKeys() bool
+	// stopped reports the final membership of a member whose services have stopped.
+	stopped(context.Context, member.View)
 }
 
 // manualCertificates is the certManager for certificates that an administrator manages. It does
@@ -72,6 +72,7 @@ func (manualCertificates) clientRoutes() map[string]http.HandlerFunc { return ni
 func (manualCertificates) obstacle() (string, bool)                  { return "", false }
 func (manualCertificates) endpoints() []localEndpoint                { return nil }
 func (manualCertificates) lacksCAKeys() bool                         { return false }
+func (manualCertificates) stopped(context.Context, member.View)      {}
 
 // builtinCA is the certManager of a cluster that "kvd cluster create" set up. It connects packages
 // pki and admin to the member. The member may gain or lose the CA keys while it runs.
@@ -139,7 +140,6 @@ func openCertificates(c *config.Config, log *slog.Logger) (_ certManager, err er
 	if err != nil {
 		return nil, dataDirError(c.Member.DataDir, "open the cluster's CA", err)
 	}
-	a.keyring.Preference = signerPreference(c.Healing)
 	if hasManagedCertificates(c) && !a.keyring.External() {
 		a.managed, err = openManagedCertificates(c.Member.DataDir, files, a.keyring.CA())
 	}
@@ -232,6 +232,17 @@ func (c *builtinCA) obstacle() (string, bool) {
 
 func (c *builtinCA) lacksCAKeys() bool { return c.managed != nil && c.keyring.CA() == nil }
 
+// stopped deletes the CA keys if this member has applied its own removal. A peer's report of the removal is
+// not enough, because it can come from a recovery that is later given up.
+func (c *builtinCA) stopped(ctx context.Context, v member.View) {
+	if c.managed == nil || !v.Removed(c.self) {
+		return
+	}
+	if err := c.keyring.Retire(ctx, c.self, v.Members()); err != nil {
+		c.logger.Error("failed to delete the CA keys of this removed member", "error", err)
+	}
+}
+
 // fleet returns access to the certificates of all members.
 func (c *builtinCA) fleet() pki.Fleet {
 	return pki.Fleet{
@@ -277,35 +288,9 @@ func (c caCluster) ID() member.ClusterID { return c.Surveyor.Cluster }
 func (c caCluster) Known() pki.Membership { return c.replica.View().Members }
 
 // Settings implements pki.Cluster.
-func (c caCluster) Settings() map[string]string {
-	settings := map[string]string{}
-	maps.Copy(settings, sharedSettings(c.config))
-	if targets := c.config.Backup.Targets; len(targets) > 0 {
-		settings["backup"] = strings.Join(targets, ",")
-	}
-	return settings
-}
+func (c caCluster) Settings() map[string]string { return c.config.Shared() }
 
 // Move changes a member's peer URLs. See pki.Fleet.
 func (c caCluster) Move(ctx context.Context, id member.ID, urls []string) error {
 	return c.api.MoveMember(ctx, id, urls)
-}
-
-// sharedSettings returns the options that a joining host copies from this member, keyed by name.
-func sharedSettings(c *config.Config) map[string]string {
-	shared := map[string]string{}
-	if c.Given("auto-compaction-retention") {
-		shared["auto-compaction-mode"] = c.Compaction.Mode
-		shared["auto-compaction-retention"] = c.Compaction.Retention
-	}
-	if c.Healing.AutoRejoin {
-		shared["auto-rejoin"] = "true"
-	}
-	if c.Healing.Autopilot {
-		shared["autopilot"] = "true"
-	}
-	if c.Given("dead-after") {
-		shared["dead-after"] = c.Healing.DeadAfter.String()
-	}
-	return shared
 }

@@ -3,7 +3,6 @@ package daemon
 import (
 	"encoding/json"
 	"log/slog"
-	"maps"
 	"net"
 	"net/http"
 	"os"
@@ -22,18 +21,12 @@ import (
 	"kvd/internal/testkit"
 )
 
-// signers waits until two members hold the CA keys, and returns those two and the third member.
-func (c securedCluster) signers(t *testing.T) (first, second, without *securedMember) {
+// awaitSigners waits until the given number of members hold the CA keys.
+func (c securedCluster) awaitSigners(t *testing.T, want int) {
 	t.Helper()
-	testkit.Within(t, firstValidity, "a second host has the keys", func() bool {
-		_, said := c[0].administer(t, http.MethodGet, "/kvd/cluster/policy", "")
-		var policy struct{ Holders []string }
-		return json.Unmarshal([]byte(said), &policy) == nil && len(policy.Holders) == 2
+	testkit.Within(t, firstValidity, "the number of signers", func() bool {
+		return len(slices.DeleteFunc(slices.Clone(c), func(m *securedMember) bool { return !pki.Exists(m.files) })) == want
 	})
-	if pki.Exists(c[1].files) {
-		return c[0], c[1], c[2]
-	}
-	return c[0], c[2], c[1]
 }
 
 // restart starts a stopped member with a short election timeout, and does not wait for it.
@@ -66,10 +59,12 @@ func newFiles(t *testing.T) pki.Files {
 func TestClusterRecoversAfterAllCertificatesHaveExpired(t *testing.T) {
 	t.Parallel() // This test spends most of its time waiting.
 	c := startSecured(t, 3)
-	lost, holder, moved := c.signers(t)
+	c.awaitSigners(t, 3)
+	lost, holder, moved := c[0], c[1], c[2]
 	for _, m := range c {
 		testkit.Must(t, m.stop(t))
 	}
+	testkit.Must(t, moved.files.Remove(pki.KeysFile))
 	holder.expire(t, lost)
 	moved.expire(t, lost)
 	l := testkit.Value(net.Listen("tcp", "127.0.0.2:0"))(t)
@@ -93,7 +88,8 @@ func TestEveryMemberCreatesJoinTokens(t *testing.T) {
 	t.Parallel()
 	c := startSecured(t, 3)
 	c.appointOperator(t)
-	first, second, without := c.signers(t)
+	c.awaitSigners(t, 3)
+	signer, without := c[1], c[2]
 	answers := func(m *securedMember, method, path, question string, status int, want ...string) (said string) {
 		t.Helper()
 		// On a busy machine, the other members may lag.
@@ -104,6 +100,8 @@ func TestEveryMemberCreatesJoinTokens(t *testing.T) {
 		})
 		return said
 	}
+	answers(signer, http.MethodPut, "policy", `{"signers":"one"}`, http.StatusOK)
+	c.awaitSigners(t, 1)
 	var made struct{ ID, Token string }
 	testkit.Must(t, json.Unmarshal([]byte(answers(without, http.MethodPost, "invitations", `{"ttl":"1h","uses":1}`, http.StatusOK)), &made))
 	token := testkit.Value(pki.ParseToken(made.Token))(t)
@@ -118,9 +116,8 @@ func TestEveryMemberCreatesJoinTokens(t *testing.T) {
 	if err := joiner.Check(t.Context()); err == nil || !strings.Contains(err.Error(), "it was revoked") {
 		t.Errorf("after it was revoked: %v", err)
 	}
-	answers(without, http.MethodPost, "rotation", "{}", http.StatusNotFound, "does not hold the cluster's authority: run the command where a signer runs: on ", first.name, second.name)
-	answers(second, http.MethodPut, "policy", `{"signers":"one"}`, http.StatusOK)
-	answers(without, http.MethodGet, "policy", "", http.StatusOK, `"signers":"one"`, `"holders":["`+second.name+`"]`)
+	answers(without, http.MethodPost, "rotation", "{}", http.StatusNotFound, "does not hold the cluster's authority: run the command where a signer runs: on ", signer.name)
+	answers(without, http.MethodGet, "policy", "", http.StatusOK, `"signers":"one"`, `"holders":["`+signer.name+`"]`)
 }
 
 func TestKeysThatAreSealedElsewhereDoNotPreventStartup(t *testing.T) {
@@ -130,16 +127,5 @@ func TestKeysThatAreSealedElsewhereDoNotPreventStartup(t *testing.T) {
 	opened := testkit.Value(openCertificates(configured(t, "--data-dir="+files.Root.Name()), slog.New(slog.DiscardHandler)))(t)
 	if opened.(*builtinCA).keyring.Locked() == nil {
 		t.Error("the keyring is not locked")
-	}
-}
-
-func TestCompactionIsSharedIfItIsConfigured(t *testing.T) {
-	dir := t.TempDir()
-	compacts := configured(t, append(flags(dir), "--auto-compaction-retention=5m")...)
-	if got := sharedSettings(compacts); !maps.Equal(got, map[string]string{"auto-compaction-mode": "periodic", "auto-compaction-retention": "5m"}) {
-		t.Errorf("it shares %v", got)
-	}
-	if got := sharedSettings(configured(t, flags(dir)...)); len(got) > 0 {
-		t.Errorf("a member without auto-compaction shares %v", got)
 	}
 }

@@ -12,8 +12,6 @@ import (
 	"kvd/internal/cluster/autopilot"
 	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/config"
-	"kvd/internal/pki"
 	"kvd/internal/replica"
 	"kvd/internal/replica/bootstrap"
 	"kvd/internal/replica/peer"
@@ -216,15 +214,4 @@ func (m *memberRole) newPilot() *autopilot.Pilot {
 		Undersized:  func() bool { return m.maintenance.Undersized() },
 		LacksCAKeys: m.certificates.lacksCAKeys, Notices: m.info.notices, Logger: m.logger,
 	})
-}
-
-// signerPreference returns how willing a member is to become a signer.
-func signerPreference(h config.Healing) pki.Preference {
-	switch {
-	case h.LeaderPriority == 0:
-		return pki.Declines
-	case h.Spare:
-		return pki.Volunteers
-	}
-	return pki.Indifferent
 }

@@ -34,8 +34,8 @@ func TestFirstAddressRecordIsRead(t *testing.T) {
 }
 
 func TestMemberWithTheSharedSettingsMarkerSharesItsCompaction(t *testing.T) {
-	want := map[string]string{"auto-compaction-mode": "periodic", "auto-compaction-retention": "1h"}
-	if got := sharedSettings(fixtureConfig(t)); !reflect.DeepEqual(got, want) {
+	want := map[string]string{"auto-compaction-retention": "1h"}
+	if got := fixtureConfig(t).Shared(); !reflect.DeepEqual(got, want) {
 		t.Errorf("joining hosts inherit %v, want %v", got, want)
 	}
 }

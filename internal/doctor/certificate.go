@@ -403,7 +403,7 @@ func (e *examination) checkCA(r *report) {
 	case len(signers) == 1 && len(unknown) == 0:
 		r.add(Note, "only "+Names(signers)+" can sign and renew certificates",
 			"back up the \"authority\" directory in that member's data directory, "+
-				"or give the CA keys to several members with `kvctl cluster authority --signers=several`")
+				"or give the CA keys to every voter with `kvctl cluster authority --signers=several`")
 	default:
 		r.add(OK, Names(signers)+" can sign and renew certificates", "")
 	}

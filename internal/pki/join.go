@@ -43,6 +43,8 @@ type joinRequest struct {
 	Replaces member.ID `json:"replaces,omitempty"`
 	// IsRemoved, if set, makes the request ask only whether that member was removed.
 	IsRemoved member.ID `json:"inquiry,omitempty"`
+	// HasKeys, together with IsRemoved, also asks whether the server has the CA keys in this version or a newer one.
+	HasKeys *version `json:"has-keys,omitempty"`
 	// Rejoin, if set, replaces all other fields.
 	Rejoin *rejoinRequest `json:"rejoin,omitempty"`
 }
@@ -59,12 +61,15 @@ type JoinResponse struct {
 	Cluster      []Peer           `json:"cluster,omitempty"`
 	IsVoter      bool             `json:"votes,omitempty"`
 	ClusterID    member.ClusterID `json:"cluster-id,omitempty"`
-	// Settings holds the options that must be the same on all members, keyed by name.
+	// Settings holds the options that a new host inherits, keyed by name.
 	Settings map[string]string `json:"settings,omitempty"`
+	// SendsKeys is true if the cluster gives the CA keys to its voters.
+	SendsKeys bool `json:"sends-keys,omitempty"`
 
 	Preview  *Preview       `json:"preview,omitempty"`
 	Delivery *signedMessage `json:"delivery,omitempty"` // the certificates, if the request had no token
 	Removed  bool           `json:"removed,omitempty"`  // the response to IsRemoved
+	HasKeys  bool           `json:"has-keys,omitempty"` // the response to HasKeys
 
 	Rejoin json.RawMessage `json:"rejoin,omitempty"` // the response of the RejoinHandler
 }

@@ -167,29 +167,36 @@ func errRemoved(id member.ID) error {
 // authenticate those members, because their certificates may have expired too. This is safe: a
 // false response can only cause a certificate to be denied.
 func removedElsewhere(ctx context.Context, id member.ID, all []member.Member) bool {
+	others := slices.DeleteFunc(slices.Clone(all), func(m member.Member) bool { return m.ID == id })
+	return askAny(ctx, others, func(ctx context.Context, _ member.Member, address string) bool {
+		conn, err := dial(ctx, address, []string{Protocol}, nil)
+		if err != nil {
+			return false
+		}
+		response, err := roundTrip(ctx, conn, &joinRequest{IsRemoved: id})
+		return err == nil && response.Removed
+	})
+}
+
+// askAny calls ask concurrently for all peer addresses of the members, and reports whether a call returns
+// true within removalQueryTimeout.
+func askAny(ctx context.Context, all []member.Member, ask func(ctx context.Context, m member.Member, address string) bool) bool {
 	ctx, cancel := context.WithTimeout(ctx, removalQueryTimeout)
 	defer cancel()
 	var wg sync.WaitGroup
-	var removed atomic.Bool
+	var confirmed atomic.Bool
 	for _, m := range all {
-		if m.ID == id {
-			continue
-		}
 		for _, address := range addressesOf(m.PeerURLs) {
 			wg.Go(func() {
-				conn, err := dial(ctx, address, []string{Protocol}, nil)
-				if err != nil {
-					return
-				}
-				if response, err := roundTrip(ctx, conn, &joinRequest{IsRemoved: id}); err == nil && response.Removed {
-					removed.Store(true)
+				if ask(ctx, m, address) {
+					confirmed.Store(true)
 					cancel()
 				}
 			})
 		}
 	}
 	wg.Wait()
-	return removed.Load()
+	return confirmed.Load()
 }
 
 // provesKey reports whether the host has the private key of the certificate that it has sent. It

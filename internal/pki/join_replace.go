@@ -38,6 +38,8 @@ type Preview struct {
 	Members []member.Member `json:"members,omitempty"`
 	// Restored is true if the cluster began with the data of a snapshot or backup.
 	Restored bool `json:"restored,omitempty"`
+	// Settings is the same as JoinResponse.Settings. It is nil, and not empty, if the server does not tell them in advance.
+	Settings map[string]string `json:"settings"`
 	// Obstacle is the reason why the host cannot join as a new member, with the remedy.
 	Obstacle string `json:"obstacle,omitempty"`
 }
@@ -62,6 +64,7 @@ func (s *JoinServer) preview(ctx context.Context, k *keys, record *TokenRecord, 
 		Cluster:     PeersOf(all, 0, ""),
 		Members:     all,
 		Restored:    s.Restored,
+		Settings:    s.cluster.Settings(),
 		Vacancy:     c.Vacancy().Awaits(host.Name),
 	}
 	var old survey.Member

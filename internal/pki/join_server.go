@@ -43,7 +43,7 @@ type Cluster interface {
 	// LearnerLimit returns the values of replace.Request.MaxLearners and LimitNote.
 	LearnerLimit(ctx context.Context, leaving member.ID) (limit int, note string)
 	replace.Changer
-	// Settings returns the options that must be the same on all members, keyed by name.
+	// Settings returns the options that a new host inherits, keyed by name.
 	Settings() map[string]string
 }
 
@@ -109,7 +109,8 @@ func (s *JoinServer) serveConn(ctx context.Context, conn net.Conn) {
 // before it changes anything.
 func (s *JoinServer) handle(ctx context.Context, request *joinRequest, conn net.Conn) (*JoinResponse, error) {
 	if request.IsRemoved != 0 {
-		return &JoinResponse{Removed: s.cluster.Known().Removed(request.IsRemoved)}, nil
+		hasKeys := request.HasKeys != nil && s.keyring.has(*request.HasKeys)
+		return &JoinResponse{Removed: s.cluster.Known().Removed(request.IsRemoved), HasKeys: hasKeys}, nil
 	}
 	if request.Rejoin != nil {
 		return s.handleRejoin(ctx, request.Rejoin, conn)
@@ -183,12 +184,14 @@ func (s *JoinServer) handleToken(ctx context.Context, a *CA, secret [secretBytes
 func (s *JoinServer) issue(
 	a *CA, host *joiningHost, existing *member.Member, all []member.Member, validity time.Duration,
 ) (_ *JoinResponse, err error) {
+	k := a.current()
 	response := &JoinResponse{
 		Member:    existing.ID,
 		ClusterID: s.cluster.ID(),
 		Cluster:   PeersOf(all, existing.ID, host.Name),
 		IsVoter:   existing.Started() && !existing.Learner,
 		Settings:  s.cluster.Settings(),
+		SendsKeys: k.shared() && k.signerPolicy == Several && !a.External(),
 	}
 	switch {
 	case !existing.Started():

@@ -2,6 +2,7 @@ package pki
 
 import (
 	"context"
+	"crypto/tls"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -11,6 +12,8 @@ import (
 	"path/filepath"
 	"sync"
 	"time"
+
+	"kvd/internal/state/member"
 )
 
 // The peer endpoints that signers use to replicate the keys. See HandlePeer.
@@ -22,9 +25,6 @@ const (
 // Keyring holds a member's CA, if the member is a signer. Other signers can install or delete the
 // CA while the member runs, so callers must not cache it. A Keyring is safe for concurrent use.
 type Keyring struct {
-	// Preference is reported to the signers. It must be set before the keyring is used.
-	Preference Preference
-
 	files   Files
 	logger  *slog.Logger
 	now     func() time.Time
@@ -94,14 +94,12 @@ type keyringStatus struct {
 	Version version `json:"version"`
 	Issued  string  `json:"issued,omitempty"` // hash of the member's issued-certificate records
 	Policy  Policy  `json:"policy"`
-
-	Preference Preference `json:"preference,omitempty"`
 }
 
 // status returns the keyring's status. The argument is the version of the caller's keys, or zero if
 // it has none. If the caller's keys are older, status wakes Renewal to update them.
 func (r *Keyring) status(caller version) (keyringStatus, error) {
-	s := keyringStatus{Seals: r.files.Secret != nil, Preference: r.Preference}
+	s := keyringStatus{Seals: r.files.Secret != nil}
 	// A member whose keys are sealed but whose secret is missing does not accept keys, because it
 	// would store them unsealed.
 	s.Accepts = s.Seals || r.Locked() == nil
@@ -158,7 +156,7 @@ func (r *Keyring) receive(msg *signedMessage) (map[string]issuedRecord, error) {
 	if update.Keys != nil {
 		return known, a.updateKeys(update.Keys)
 	}
-	retired, err := a.deleteKeys(update.Version)
+	retired, err := a.deleteKeys(func(own version) bool { return update.Version.compare(own) > 0 })
 	if retired {
 		r.setCA(nil)
 		r.logger.Info("deleted the CA keys from this host because it is no longer a signer")
@@ -202,6 +200,57 @@ func (r *Keyring) setCA(a *CA) {
 	r.locked = nil
 }
 
+// Retire deletes the keys of the member self, which has applied its own removal. It keeps them unless one of
+// the remaining members confirms that it has them, in this version or a newer one.
+//
+// remaining must be the membership that follows the removal. Of two members that are removed in turn, the
+// second then never relies on the first.
+func (r *Keyring) Retire(ctx context.Context, self member.ID, remaining []member.Member) error {
+	r.receiving.Lock()
+	defer r.receiving.Unlock()
+	a := r.CA()
+	if a == nil {
+		return nil
+	}
+	k := a.current()
+	isKept := k.isHeldByAny(ctx, self, remaining)
+	retired, err := a.deleteKeys(func(own version) bool { return isKept && own == k.version() })
+	switch {
+	case retired:
+		r.setCA(nil)
+		r.logger.Info("deleted the CA keys from this host because its member was removed")
+	case err == nil:
+		r.logger.Warn("this removed member keeps the CA keys, because no other member has confirmed that it has them; "+
+			`delete them once "kvctl cluster authority" lists another signer`, "path", filepath.Join(r.files.Root.Name(), KeysFile))
+	}
+	return err
+}
+
+// isHeldByAny reports whether one of the members has these keys or newer ones. It asks through the join
+// protocol, because the members reject the certificate of the removed member self.
+func (k *keys) isHeldByAny(ctx context.Context, self member.ID, all []member.Member) bool {
+	request := &joinRequest{IsRemoved: self, HasKeys: new(k.version())}
+	return askAny(ctx, all, func(ctx context.Context, m member.Member, address string) bool {
+		conn, err := dial(ctx, address, []string{Protocol}, func(state tls.ConnectionState) error {
+			if MemberOf(state.PeerCertificates[0]) != m.ID {
+				return notIssuedToError(m)
+			}
+			return verifyChain(encodeCerts(state.PeerCertificates...), k.members.pem(), time.Now())
+		})
+		if err != nil {
+			return false
+		}
+		response, err := roundTrip(ctx, conn, request)
+		return err == nil && response.HasKeys
+	})
+}
+
+// has reports whether this member has the keys in the given version or a newer one.
+func (r *Keyring) has(v version) bool {
+	a := r.CA()
+	return a != nil && a.current().version().compare(v) >= 0
+}
+
 // errKeysDeleted is returned by a CA whose keys have been deleted.
 var errKeysDeleted = errors.New("this host no longer has the CA keys")
 
@@ -219,13 +268,13 @@ func (a *CA) updateKeys(text *keysText) error {
 	})
 }
 
-// deleteKeys deletes the keys if they are older than the given version, and reports whether it did.
-func (a *CA) deleteKeys(newer version) (retired bool, err error) {
+// deleteKeys deletes the keys if isSurplus returns true for their version, and reports whether it did.
+func (a *CA) deleteKeys(isSurplus func(version) bool) (retired bool, err error) {
 	a.delivering.Lock()
 	defer a.delivering.Unlock()
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if newer.compare(a.keys.version()) <= 0 {
+	if !isSurplus(a.keys.version()) {
 		return false, nil
 	}
 	if err := a.files.Remove(KeysFile); err != nil {

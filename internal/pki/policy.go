@@ -16,7 +16,7 @@ type SignerPolicy string
 // policy One, and copies of the keys are not kept in sync.
 const (
 	One     SignerPolicy = "one"
-	Several SignerPolicy = "several" // enough signers that every quorum includes one
+	Several SignerPolicy = "several" // every voter
 )
 
 // Limits on the validity period of member certificates.

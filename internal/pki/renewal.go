@@ -49,9 +49,8 @@ const (
 // Renewal retries with exponential backoff. Certificates are renewed after two thirds of their
 // validity period, which leaves one third for reaching a member that is down.
 //
-// The unexported fields belong to the goroutine that calls Run. They only pace retries, suppress
-// repeated log messages and time a signer's absence, so a restart loses nothing that matters for
-// safety.
+// The unexported fields belong to the goroutine that calls Run. They only pace retries and suppress
+// repeated log messages, so a restart loses nothing that matters for safety.
 type Renewal struct {
 	Fleet
 	CA     *CA
@@ -60,9 +59,8 @@ type Renewal struct {
 	logged            map[member.ID]string // the last error logged for each member
 	revocationPending bool                 // a member may not have received a revocation
 	incomplete        bool                 // the last pass left work undone
-	tooFewSigners     bool                 // there are too few signers although all members are reachable
+	tooFewSigners     bool                 // a voter lacks the keys although all members are reachable
 	keysRejected      bool                 // a member rejected the keys in the last pass
-	allReachableAt    time.Time            // when all signers were last reachable
 }
 
 // Run performs passes until ctx is canceled or the keys are deleted.

@@ -2,7 +2,6 @@ package pki
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -10,23 +9,7 @@ import (
 	"strings"
 	"sync"
 
-	"kvd/internal/cluster/quorum"
 	"kvd/internal/state/member"
-)
-
-// absenceDivisor determines how long a signer may be unreachable before another host gets the CA
-// keys: the validity period of member certificates divided by this value. With the default validity
-// period that is one day, so a reboot does not spread the keys to more hosts.
-const absenceDivisor = 90
-
-// Preference is how willing a voter is to become a signer when one is needed.
-type Preference int
-
-// The preferences. Their values are sent to other members.
-const (
-	Declines    Preference = -1 // the member is never chosen, but keeps keys that it already has
-	Indifferent Preference = 0
-	Volunteers  Preference = 1 // the member is chosen before others
 )
 
 // survey fetches the keyring status of all other members concurrently. The result omits unreachable
@@ -97,11 +80,11 @@ func (r *Renewal) replicateKeys(ctx context.Context, all []member.Member) (k *ke
 		return k, nil, err
 	}
 	k = r.CA.current()
-	short := k.signerPolicy == Several && len(k.signers) < wantedSigners(all) && len(seen) == len(all)-1
+	without := slices.DeleteFunc(slices.Clone(member.Voters(all)), func(m member.Member) bool { return slices.Contains(k.signers, m.ID) })
+	short := k.signerPolicy == Several && len(without) > 0 && len(seen) == len(all)-1
 	if short && !r.tooFewSigners {
-		r.Logger.Warn("too few hosts have the CA keys; the keys are sent only to members whose kvd version supports "+
-			"that, and sealed keys only to hosts with the systemd credential "+Credential,
-			"holders", len(k.signers), "wanted", wantedSigners(all))
+		r.Logger.Warn("a voter does not have the CA keys; the keys are sent only to members that run kvd, "+
+			"and sealed keys only to hosts with the systemd credential "+Credential, "name", without[0].Name)
 	}
 	r.tooFewSigners = short
 	var rejections []string
@@ -124,49 +107,21 @@ func (r *Renewal) replicateKeys(ctx context.Context, all []member.Member) (k *ke
 	return k, append(missing, rejections...), nil
 }
 
-// wantedSigners returns the smallest number of signers such that every quorum includes one.
-func wantedSigners(all []member.Member) int {
-	voters := len(member.Voters(all))
-	return voters - quorum.Size(voters) + 1
-}
-
 // chooseSigners returns the members that should have the keys. The choice is deterministic, so
 // signers with the same view of the cluster agree.
 func (r *Renewal) chooseSigners(k *keys, all []member.Member, seen map[member.ID]keyringStatus) (chosen []member.ID) {
-	var candidates []member.ID
-	away := 0
 	for _, m := range all {
 		s, reachable := seen[m.ID]
-		switch listed := slices.Contains(k.signers, m.ID); {
-		case m.ID == r.Self:
-			if listed || k.signerPolicy == Several {
-				chosen = append(chosen, m.ID)
-			}
-		case listed && !reachable:
+		listed := slices.Contains(k.signers, m.ID)
+		stays := listed && (m.ID == r.Self || !reachable || s.HasKeys || r.mayReceiveKeys(m, s))
+		isAdded := k.signerPolicy == Several && (m.ID == r.Self || !m.Learner && r.mayReceiveKeys(m, s))
+		if stays || isAdded {
 			chosen = append(chosen, m.ID)
-			away++
-		case listed && (s.HasKeys || r.mayReceiveKeys(m, s)):
-			chosen = append(chosen, m.ID)
-		case !m.Learner && s.Preference != Declines && r.mayReceiveKeys(m, s):
-			candidates = append(candidates, m.ID)
 		}
 	}
-	if k.signerPolicy == One {
-		if len(chosen) == 0 { // The keys were copied to this host, or the cluster was restored.
-			return []member.ID{r.Self}
-		}
-		return chosen
+	if len(chosen) == 0 { // The keys were copied to this host, or the cluster was restored.
+		return []member.ID{r.Self}
 	}
-	// Both voters of a pair get the keys, because a pair is often a member on its way to another host.
-	lacking := max(wantedSigners(all), min(len(member.Voters(all)), 2)) - len(chosen)
-	now := r.CA.now()
-	if away == 0 || r.allReachableAt.IsZero() {
-		r.allReachableAt = now
-	} else if now.Sub(r.allReachableAt) > k.validity/absenceDivisor {
-		lacking += away
-	}
-	slices.SortStableFunc(candidates, func(a, b member.ID) int { return cmp.Compare(seen[b].Preference, seen[a].Preference) })
-	chosen = append(chosen, candidates[:min(max(lacking, 0), len(candidates))]...)
 	slices.Sort(chosen)
 	return chosen
 }

@@ -2,6 +2,7 @@ package pki
 
 import (
 	"bytes"
+	"crypto/tls"
 	"fmt"
 	"log/slog"
 	"maps"
@@ -102,11 +103,11 @@ func newSharingFleet(t *testing.T, more ...string) *testFleet {
 	return f
 }
 
-func TestEveryQuorumIncludesASigner(t *testing.T) {
+func TestEveryVoterIsASigner(t *testing.T) {
 	f := newFleet(t, "four", "five")
 	f.restart()
 	all := f.all
-	for voters, want := range []string{"one", "one two", "one two", "one two", "one two three"} {
+	for voters, want := range []string{"one", "one two", "one two three", "one two three four", "one two three four five"} {
 		f.all = slices.Clone(all)
 		for i := voters + 1; i < len(all); i++ {
 			f.all[i].Learner = true
@@ -115,23 +116,52 @@ func TestEveryQuorumIncludesASigner(t *testing.T) {
 	}
 }
 
-func TestRemovedSignerIsReplaced(t *testing.T) {
+func TestOtherSignersRenewAfterTheFirstIsRemoved(t *testing.T) {
 	f := newSharingFleet(t, "four")
 	f.remove("one")
-	f.wantSigners("after the removal", "two three")
+	f.wantSigners("after the removal", "two three four")
 	f.now = f.now.Add(DefaultValidity * 3 / 4)
 	f.settle()
 	f.now = f.now.Add(DefaultValidity / 2)
 	f.check("the first certificates have ended")
 }
 
-func TestUnreachableSignerIsReplacedAfterOneDay(t *testing.T) {
-	f := newSharingFleet(t)
-	f.cutOff("one")
-	f.now = f.now.Add(23 * time.Hour)
-	f.wantSigners("after 23 hours", "one two")
-	f.now = f.now.Add(2 * time.Hour)
-	f.wantSigners("after 25 hours", "one two three")
+// The stored list of signers names two of three voters, as with earlier releases.
+func TestVoterThatIsNotListedGetsTheKeysOnceItIsReachable(t *testing.T) {
+	f := newFleet(t)
+	f.restart()
+	f.cutOff("three")
+	f.wantSigners("while a voter is down", "one two")
+	f.cutOff()
+	f.restart()
+	f.wantSigners("after its return", "one two three")
+}
+
+func TestRemovedSignerNeverDeletesTheLastCopyOfTheKeys(t *testing.T) {
+	for name, change := range map[string]func(f *testFleet, other *member.Member){
+		"the other member has the keys":  nil,
+		"it has none":                    func(f *testFleet, _ *member.Member) { f.rings[urlOf("two")].setCA(nil) },
+		"it has older ones":              func(f *testFleet, _ *member.Member) { testkit.Value(f.caOf("one").Rotate())(f.t) },
+		"it is down":                     func(_ *testFleet, other *member.Member) { other.PeerURLs = nil },
+		"another member has its address": func(_ *testFleet, other *member.Member) { other.ID = 3 },
+	} {
+		t.Run(name, func(t *testing.T) {
+			f := newSharingFleet(t)
+			key := newKey(t)
+			made := testkit.Value(f.caOf("two").SignMember(key.Public(), Identity{ID: 2, Name: "two"}))(t)
+			cert := tls.Certificate{Certificate: [][]byte{certIn(t, made.Peer).Raw}, PrivateKey: key}
+			l := testkit.Value(tls.Listen("tcp", "127.0.0.1:0", &tls.Config{Certificates: []tls.Certificate{cert}, NextProtos: []string{Protocol}}))(t)
+			serve(t, NewJoinServer(f.rings[urlOf("two")], nil, &fakeCluster{}, slog.New(slog.DiscardHandler)), l)
+			other := member.Member{ID: 2, PeerURLs: []string{"https://" + l.Addr().String()}}
+			if change != nil {
+				change(f, &other)
+			}
+			testkit.Must(t, f.rings[urlOf("one")].Retire(t.Context(), 1, []member.Member{other}))
+			if isKept := Exists(f.firstHost().Files); isKept != (change != nil) {
+				t.Errorf("the removed member keeps the keys: %v", isKept)
+			}
+		})
+	}
 }
 
 func TestPolicyOneKeepsKeysOnChosenHost(t *testing.T) {
@@ -147,7 +177,7 @@ func TestPolicyOneKeepsKeysOnChosenHost(t *testing.T) {
 		t.Errorf("deleted keys are written again: %v", err)
 	}
 	testkit.Must(t, f.caOf("two").SetPolicy(Policy{Signers: Several}, 2))
-	f.wantSigners("with several again", "one two")
+	f.wantSigners("with several again", "one two three")
 }
 
 func TestPolicyIsValidatedAndAppliedToCertificates(t *testing.T) {
@@ -170,7 +200,7 @@ func TestKeysAreNotReplicatedWithoutPolicy(t *testing.T) {
 	f.restart()
 	f.wantSigners("after an upgrade", "one")
 	testkit.Must(t, f.caOf("one").SetPolicy(Policy{Signers: Several}, 1))
-	f.wantSigners("after the choice", "one two")
+	f.wantSigners("after the choice", "one two three")
 }
 
 func TestSealedKeysAreSentOnlyToHostsThatSeal(t *testing.T) {
@@ -213,7 +243,7 @@ func TestKeyUpdatesFromUntrustedCAAreRejected(t *testing.T) {
 			t.Errorf("%s accepts the update", name)
 		}
 	}
-	f.wantSigners("after that", "one two")
+	f.wantSigners("after that", "one two three")
 }
 
 func TestIssuedAndRevokedRecordsReachAllSigners(t *testing.T) {
@@ -349,7 +379,7 @@ func TestKeysAreReplicatedAfterClientCertificateWasIssued(t *testing.T) {
 	f := newFleet(t)
 	f.restart()
 	testkit.Must(t, f.caOf("one").mergeIssued(map[string]issuedRecord{"7": {User: "app", Issued: f.now, NotAfter: f.now.Add(time.Hour)}}))
-	f.wantSigners("with a certificate on record", "one two")
+	f.wantSigners("with a certificate on record", "one two three")
 	if known, err := f.caOf("two").unexpired(); err != nil || known["7"].User != "app" {
 		t.Errorf("the second signer knows %v, %v", known, err)
 	}

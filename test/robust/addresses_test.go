@@ -254,7 +254,7 @@ func formClusterOn(t *testing.T, n *oracle.Network, names ...string) (hosts []*m
 		hosts = append(hosts, h)
 	}
 	formCluster(t, hosts...)
-	awaitSigners(t, hosts, max((len(hosts)+1)/2, min(len(hosts), 2)))
+	awaitSigners(t, hosts, len(hosts))
 	return hosts
 }
 

@@ -161,7 +161,7 @@ func TestPlaintextClusterAdoptsTheCAWhileServing(t *testing.T) {
 	moveLeader(hosts, hosts[2])
 	p := startApplications(t, hosts, nil)
 	adopt(t, hosts)
-	awaitSigners(t, hosts, 2)
+	awaitSigners(t, hosts, 3)
 	testkit.Retry(t, "members refuse plain text", func(context.Context) error {
 		for _, h := range hosts {
 			if answer, err := http.Get("http://127.0.0.1:" + h.PeerPort + "/version"); err == nil {

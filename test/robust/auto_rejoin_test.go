@@ -76,7 +76,7 @@ func TestAWipedHostRejoinsWithTheBuiltInCA(t *testing.T) {
 	one, two, three := hosts[0], hosts[1], hosts[2]
 	one.KvdCluster("create", "--auto-rejoin", "--auto-compaction-retention=1h")
 	formCluster(t, hosts...)
-	awaitSigners(t, hosts, 2)
+	awaitSigners(t, hosts, 3)
 	testkit.Contains(t, testkit.Read(t, three.ClusterFile()), "auto-rejoin = true")
 	testkit.Retry(t, "a write", func(context.Context) error { _, err := one.Kvctl("put", "k", "survives"); return err })
 	old, other := two.voterID("one", ""), two.voterID("three", "")
@@ -108,7 +108,7 @@ func TestAWipedHostRejoinsWithTheBuiltInCA(t *testing.T) {
 	}
 
 	// A removal makes the credential useless.
-	awaitSigners(t, hosts, 2)
+	awaitSigners(t, hosts, 3)
 	one.rejoinCredential()
 	one.Kill()
 	two.removeMember("one")

@@ -226,7 +226,8 @@ func TestSpareTakesOverFromASignerBesideATieBreaker(t *testing.T) {
 	small, said := join("small", "--tie-breaker")
 	testkit.Contains(t, said, "This host is a tie-breaker.")
 	two, _ := join("two")
-	awaitSigners(t, []*managed{one, two}, 2)
+	awaitSigners(t, []*managed{one, two, small}, 3)
+	awaitSigners(t, []*managed{spare}, 0)
 	testkit.Eventually(t, "the endpoints for clients are those of the main hosts", func() bool {
 		flags, err := one.Kvctl("client-certificate", "app", "--for=etcdctl", "--dir="+t.TempDir())
 		return err == nil && strings.Contains(flags, ":"+two.ClientPort) && !strings.Contains(flags, ":"+small.ClientPort)
@@ -234,7 +235,6 @@ func TestSpareTakesOverFromASignerBesideATieBreaker(t *testing.T) {
 
 	two.Kill()
 	awaitSigners(t, []*managed{spare}, 1)
-	awaitSigners(t, []*managed{small}, 0)
 }
 
 // Only the spare can help the wiped member, and it must not count itself toward max-learners.

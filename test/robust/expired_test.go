@@ -36,7 +36,7 @@ func TestClusterGetsANewCAAfterItsCertificatesExpired(t *testing.T) {
 	hosts := newManagedCluster(t)
 	lost, two, three := hosts[0], hosts[1], hosts[2]
 	lost.MustKvctl("put", "greeting", "hello")
-	awaitSigners(t, hosts, 2)
+	awaitSigners(t, hosts, 3)
 	lost.MustKvctl("cluster", "authority", "--signers=one", "--certificate-life="+life.String())
 	awaitSigners(t, hosts, 1)
 	for _, h := range hosts {

@@ -1,8 +1,6 @@
 package robust
 
 import (
-	"os"
-	"slices"
 	"strings"
 	"testing"
 
@@ -41,12 +39,12 @@ func TestAHostThatMissedARotationJoinsAgain(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			hosts := newManagedCluster(t)
-			awaitSigners(t, hosts, 2)
-			one := hosts[0]
-			away := hosts[1+slices.IndexFunc(hosts[1:], func(h *managed) bool {
-				_, err := os.Stat(h.DataFile("authority/keys"))
-				return (err == nil) == signs
-			})]
+			awaitSigners(t, hosts, 3)
+			one, away := hosts[0], hosts[1]
+			if !signs {
+				one.MustKvctl("cluster", "authority", "--signers=one")
+				awaitSigners(t, hosts, 1)
+			}
 			members := one.MustKvctl("member", "list")
 			moveLeader(hosts, one)
 			away.Kill()

@@ -65,7 +65,7 @@ func startSecuredCluster(t *testing.T, r release) *securedCluster {
 	t.Helper()
 	c := &securedCluster{t: t, backup: "file://" + t.TempDir(), appDir: t.TempDir()}
 	c.hosts = formCluster(t, c.newHost("one", r), c.newHost("two", r), c.newHost("three", r))
-	awaitSigners(t, c.hosts, 2)
+	testkit.Eventually(t, "a second signer", func() bool { return c.hosts[1].isSigner() || c.hosts[2].isSigner() })
 	if !c.hosts[1].isSigner() {
 		c.hosts[1], c.hosts[2] = c.hosts[2], c.hosts[1]
 	}
@@ -210,6 +210,7 @@ func TestASecuredClusterRollsFromThePreviousReleaseAndBack(t *testing.T) {
 	}
 	c.checkJoin("previous", previous, upgraded)
 	c.checkJoin("current", current, waiting)
+	awaitSigners(t, c.hosts, 3)
 	c.roll(current, c.hosts[1:]...)
 	c.checkState(current)
 

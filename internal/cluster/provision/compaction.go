@@ -45,17 +45,3 @@ func (c creation) offerCompaction() {
 }
 
 func (f *configFile) setsCompaction() bool { return f.Given(RetentionOption) || f.Given(modeOption) }
-
-// inheritCompaction adds the cluster's shared auto-compaction settings to the planned configuration
-// of a new member, unless the member has its own.
-func (j *join) inheritCompaction(shared map[string]string) (inherited []config.Setting) {
-	if shared[RetentionOption] == "" || j.configured() || j.config.setsCompaction() {
-		return nil
-	}
-	if mode := shared[modeOption]; mode != "" && mode != j.config.Compaction.Mode {
-		inherited = append(inherited, config.Setting{Name: modeOption, Value: mode})
-	}
-	inherited = append(inherited, config.Setting{Name: RetentionOption, Value: shared[RetentionOption]})
-	j.config.planned = append(j.config.planned, inherited...)
-	return inherited
-}

@@ -209,8 +209,8 @@ func (f *configFile) write(comment string, settings ...config.Setting) error {
 
 // withoutClusterLines removes the settings that the commands wrote from a configuration file. It
 // returns the remaining text and the removed settings. Unrelated lines that directly follow those
-// settings are kept.
-func withoutClusterLines(text []byte) (rest []byte, removed []string) {
+// settings are kept. isOwnFile is true for the commands' own file, which also has the settings that the host has inherited.
+func withoutClusterLines(text []byte, isOwnFile bool) (rest []byte, removed []string) {
 	var kept []string
 	written := false
 	for line := range strings.Lines(string(text)) {
@@ -221,7 +221,7 @@ func withoutClusterLines(text []byte) (rest []byte, removed []string) {
 			if len(kept) > 0 && kept[len(kept)-1] == "\n" {
 				kept = kept[:len(kept)-1]
 			}
-		case written && isClusterOption(name):
+		case written && (isClusterOption(name) || isOwnFile && config.IsInherited(name)):
 			if !strings.HasPrefix(line, "#") {
 				removed = append(removed, strings.TrimSpace(line))
 			}

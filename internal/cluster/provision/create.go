@@ -302,7 +302,7 @@ func (c creation) printToken(ctx context.Context) error {
 			c.config.path, RetentionOption, offeredRetention)
 	}
 	if c.usesBuiltinCA() {
-		c.Printf("The CA keys are in %s. Keep a copy until a third\n"+
+		c.Printf("The CA keys are in %s. Keep a copy until a second\n"+
 			"member has joined. \"kvctl cluster authority\" shows which members hold the keys.\n",
 			filepath.Join(c.data.path, pki.Directory))
 	}

@@ -61,7 +61,7 @@ func TestFirstClusterSettingsAreLoadedChangedAndReset(t *testing.T) {
 				t.Errorf("a new setting goes to %v, want %s: %v", files, home, err)
 			}
 
-			rest, removed := withoutClusterLines([]byte(testkit.Read(t, home)))
+			rest, removed := withoutClusterLines([]byte(testkit.Read(t, home)), false)
 			if string(rest) != want.afterReset || len(removed) != len(settings) {
 				t.Errorf("a reset removes\n%s\nand leaves\n%s", strings.Join(removed, "\n"), rest)
 			}

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"kvd/internal/base/clock"
 	"kvd/internal/client/apiclient/memberlist"
 	"kvd/internal/doctor/notice"
 	"kvd/internal/pki"
@@ -57,6 +58,9 @@ type join struct {
 	listed []member.Member
 	// wasSetUp is true if the command found nothing to change.
 	wasSetUp bool
+	// inheritsBucket is true if the command has given this host a backup target that needs credentials.
+	inheritsBucket bool
+
 	response *pki.JoinResponse // the installed response; nil if the host needed none
 	deadline time.Time         // the end of Options.Wait
 }
@@ -120,7 +124,7 @@ func (j *join) verify(ctx context.Context) error {
 		return j.report(ctx)
 	}
 	// Print this warning last, because users read the last lines.
-	defer j.warnOfMissingBackup(j.response.Settings)
+	defer j.warnAboutBackup(j.response.Settings)
 	if j.options.NoStart && (j.config.stale || !j.member.isRunning()) {
 		j.askForStart()
 		return nil
@@ -152,7 +156,25 @@ func (j *join) awaitRole(ctx context.Context, last *pki.JoinResponse) error {
 		return nil
 	}
 	j.member.awaitPromotion(ctx)
+	// A voter that returns may find no quorum, and without one the cluster sends no keys.
+	if response.SendsKeys && !last.IsVoter {
+		j.awaitKeys(ctx)
+	}
 	return j.report(ctx)
+}
+
+// awaitKeys waits until the new voter has the CA keys, so that it can be the survivor of a recovery as soon as the command ends.
+func (j *join) awaitKeys(ctx context.Context) {
+	const timeout, interval = 10 * time.Second, 50 * time.Millisecond
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	for !j.data.has(pki.KeysFile) {
+		if clock.Sleep(ctx, interval) != nil {
+			j.Printf("Warning: this host has not received the CA keys. If the cluster's keys are sealed, "+
+				"its service needs the credential %s. \"kvctl cluster authority\" lists the signers.", pki.Credential)
+			return
+		}
+	}
 }
 
 // show prints the plan if it gives something up or --ask was given. It validates the token first, so
@@ -264,7 +286,7 @@ func (j *join) install(ctx context.Context, response *pki.JoinResponse) error {
 	if err := j.store(response); err != nil {
 		return err
 	}
-	inherited := slices.Concat(j.inheritCompaction(response.Settings), j.inheritSelfHealing(response.Settings))
+	inherited := j.inheritLate(response.Settings)
 	if !j.options.Ask || j.reset != nil {
 		j.showChanges()
 	} else if inherited != nil {
@@ -272,6 +294,9 @@ func (j *join) install(ctx context.Context, response *pki.JoinResponse) error {
 	}
 	if !j.hasData() && !j.configured() {
 		j.Printf("To undo this, run \"kvctl member remove %s\" and then \"%s\".", response.Member, j.options.resetCommand())
+	}
+	if err := j.allowBackup(ctx); err != nil {
+		return err
 	}
 	if err := j.commitSettings(joinedComment); err != nil {
 		return err

@@ -139,7 +139,7 @@ func (j *join) draft(ctx context.Context, d decision) (task, []error) {
 	j.mustServe = isReplaceable && !j.options.NoStart && (d.route != routeReplace || j.hasFailed)
 	switch d.route {
 	case routeReplace:
-		return j.task(), j.planReplacement()
+		return j.task(), j.planReplacement(ctx)
 	case routeAbandon:
 		return j.task(), j.planAbandon(ctx)
 	case routeReturn:
@@ -147,23 +147,27 @@ func (j *join) draft(ctx context.Context, d decision) (task, []error) {
 	case routeMigrate:
 		return planMigrationJoin(j.setup, j.request)
 	default:
-		return j.task(), j.planNew()
+		return j.task(), j.planNew(ctx)
 	}
 }
 
 func (j *join) task() task { return task{show: j.show, act: j.act, verify: j.verify} }
 
 // planNew plans the join of a host that has no cluster settings or no data.
-func (j *join) planNew() []error {
+func (j *join) planNew(ctx context.Context) []error {
 	if j.hasMoved() {
 		return append(j.options.checkAddress(), j.planMove()...)
 	}
 	settings := slices.Concat(j.memberSettings(), []config.Setting{existingState}, j.options.roleSettings())
-	return append(j.options.checkAddress(), j.planSettings(settings)...)
+	problems := append(j.options.checkAddress(), j.planSettings(settings)...)
+	if errors.Join(problems...) != nil {
+		return problems
+	}
+	return j.planInheritance(ctx)
 }
 
 // planReplacement plans to clear the way for a new member, and then to join as that member.
-func (j *join) planReplacement() []error {
+func (j *join) planReplacement(ctx context.Context) []error {
 	j.replacement = &replacement{Preview: j.facts.preview, reason: j.whyUnusable()}
 	j.request.replaces = j.replacement.Replaces
 	j.data.member = 0
@@ -175,7 +179,7 @@ func (j *join) planReplacement() []error {
 		}
 	}
 	if !j.configured() || j.hasMoved() {
-		return j.planNew()
+		return j.planNew(ctx)
 	}
 	j.request.peerURL = withTLS(j.config.Advertise.Peer)[0]
 	return j.planSettings(j.options.roleSettings())
@@ -193,7 +197,7 @@ func (j *join) planAbandon(ctx context.Context) []error {
 	}
 	j.config.Config = j.reset.after
 	j.data.member = 0
-	return j.planNew()
+	return j.planNew(ctx)
 }
 
 // planReturn plans the join of a host that was provisioned before. Either the earlier command was

@@ -156,7 +156,7 @@ func (r *reset) planRemoval() error {
 	r.removed = map[string][]string{}
 	r.rest = fileTexts{}
 	for path, text := range texts {
-		if rest, lines := withoutClusterLines(text); len(lines) > 0 {
+		if rest, lines := withoutClusterLines(text, path == r.config.ownPath()); len(lines) > 0 {
 			r.removed[path] = lines
 			r.rest[path] = rest
 		}

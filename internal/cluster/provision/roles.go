@@ -15,7 +15,7 @@ import (
 	"kvd/internal/state/member"
 )
 
-// The options that --auto-rejoin, --autopilot, --spare and --tie-breaker write, or that joining hosts inherit.
+// The options that --auto-rejoin, --autopilot, --spare and --tie-breaker write.
 const (
 	autoRejoinOption = "auto-rejoin"
 	autopilotOption  = "autopilot"
@@ -60,18 +60,6 @@ func (s setup) checkRoleUnchanged() []error {
 		problems = append(problems, fmt.Errorf("this host is already a member; %s", remedy))
 	}
 	return problems
-}
-
-// inheritSelfHealing adds the cluster's self-healing settings to the planned configuration of a new
-// member, unless the member has its own.
-func (j *join) inheritSelfHealing(shared map[string]string) (inherited []config.Setting) {
-	for _, name := range []string{autoRejoinOption, autopilotOption, deadAfterOption} {
-		if shared[name] != "" && !j.configured() && !j.config.Given(name) {
-			inherited = append(inherited, config.Setting{Name: name, Value: shared[name]})
-		}
-	}
-	j.config.planned = append(j.config.planned, inherited...)
-	return inherited
 }
 
 // voteClaim holds the facts that decide whether a host's new member becomes a voter.

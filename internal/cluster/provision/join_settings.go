@@ -1,0 +1,153 @@
+package provision
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+
+	"kvd/internal/backup"
+	"kvd/internal/config"
+	"kvd/internal/systemd/units"
+)
+
+const (
+	backupOption    = "backup"
+	backupKeyOption = "backup-key-file"
+)
+
+// planInheritance adds the cluster's settings to the plan for a host that has not been set up before. It returns
+// an error for each file that they need and the host lacks.
+func (j *join) planInheritance(ctx context.Context) (problems []error) {
+	if j.configured() || !j.knowsSettings() {
+		return nil
+	}
+	inherited := j.config.Inherit(j.facts.preview.Settings)
+	if inherited == nil {
+		return nil
+	}
+	j.config.planned = append(j.config.planned, inherited...)
+	planned, err := j.config.preview()
+	if err != nil {
+		return []error{fmt.Errorf("nothing was changed, because this host cannot use the cluster's settings %q: %w", inherited, err)}
+	}
+	for _, s := range inherited {
+		if s.Name == backupKeyOption && len(planned.Backup.Targets) == 0 {
+			continue
+		}
+		if err := j.checkFiles(ctx, s); err != nil {
+			problems = append(problems, fmt.Errorf("nothing was changed, because this host cannot use the cluster's setting %s: %w\n"+
+				"provide the same as on the other hosts, with access for the service's user, or set %s in %s",
+				s, err, s.Name, j.config.path))
+		}
+	}
+	return problems
+}
+
+// knowsSettings reports whether the cluster has told its settings in advance.
+func (j *join) knowsSettings() bool { return j.facts.preview != nil && j.facts.preview.Settings != nil }
+
+// checkFiles returns an error if this host lacks a file or directory that a setting names.
+func (j *join) checkFiles(ctx context.Context, s config.Setting) error {
+	var errs []error
+	for _, dir := range backupDirs(s) {
+		// An empty directory is probably a mount point. Other errors say nothing, because a file server may deny root access.
+		if _, err := os.Stat(filepath.Join(dir, backup.IdentityName)); errors.Is(err, fs.ErrNotExist) {
+			errs = append(errs, fmt.Errorf("%s is missing or holds no backup; all members must share that directory", dir))
+		}
+	}
+	for _, file := range s.Files() {
+		var err error
+		switch name, isCredential := strings.CutPrefix(file, "credential:"); {
+		case isCredential:
+			err = j.service.checkCredential(ctx, name)
+		case s.Name == backupKeyOption:
+			_, err = backup.ReadKeys(file)
+		default:
+			_, err = os.Stat(file)
+		}
+		errs = append(errs, err)
+	}
+	return errors.Join(errs...)
+}
+
+// checkCredential returns an error unless the service's unit passes it the named credential.
+func (s service) checkCredential(ctx context.Context, name string) error {
+	unit, err := units.Systemctl(ctx, "cat", s.unit)
+	passes := regexp.MustCompile(`(?m)^\s*\w+Credential(Encrypted)?\s*=\s*` + regexp.QuoteMeta(name) + `(:|\s*$)`)
+	if err == nil && !passes.MatchString(unit) {
+		return fmt.Errorf("the service %s has no credential %s (LoadCredential=)", s.unit, name)
+	}
+	return err
+}
+
+// backupDirs returns the directories among the backup targets that a setting names.
+func backupDirs(s config.Setting) (dirs []string) {
+	for url := range strings.SplitSeq(s.Value, ",") {
+		if dir := directoryOf(url); s.Name == backupOption && dir != "" {
+			dirs = append(dirs, dir)
+		}
+	}
+	return dirs
+}
+
+// inheritLate plans the settings of a cluster that has not told them in advance, and returns them. It omits those that
+// may need files, because it is too late to reject the host. Such a cluster may not even tell whether its backup is encrypted.
+func (j *join) inheritLate(shared map[string]string) []config.Setting {
+	if j.configured() || j.knowsSettings() {
+		return nil
+	}
+	inherited := slices.DeleteFunc(j.config.Inherit(shared), func(s config.Setting) bool {
+		return s.Name == backupOption || len(s.Files()) > 0
+	})
+	j.config.planned = append(j.config.planned, inherited...)
+	return inherited
+}
+
+// allowBackup lets the service write to the backup directories that this host inherits, and says what is left to the operator.
+func (j *join) allowBackup(ctx context.Context) error {
+	at := slices.IndexFunc(j.config.planned, func(s config.Setting) bool { return s.Name == backupOption })
+	if at < 0 {
+		return nil
+	}
+	targets := j.config.planned[at]
+	dirs := backupDirs(targets)
+	j.inheritsBucket = len(dirs) < len(strings.Split(targets.Value, ","))
+	service, packaged := units.ServiceOf(j.config.path)
+	switch {
+	case dirs == nil:
+	case packaged && !j.options.NoStart:
+		return service.AllowBackupDirs(ctx, dirs)
+	default:
+		j.Printf("The member must be able to write to %s. A systemd unit needs ReadWritePaths= for that.", strings.Join(dirs, " and "))
+	}
+	return nil
+}
+
+// warnAboutBackup warns if the backup may stop when leadership moves to or from this host. shared holds the settings of
+// the member that has admitted it.
+func (j *join) warnAboutBackup(shared map[string]string) {
+	own := strings.Join(j.config.Backup.Targets, ",")
+	theirs := shared[backupOption]
+	switch {
+	case j.inheritsBucket:
+		j.Printf("\nThe service %s needs the same credentials for the backup's bucket as on the other hosts. "+
+			"Without them, the backup stalls while this member leads.", j.service.unit)
+	case own == theirs:
+	case theirs == "" && j.replacement != nil:
+		j.Printf("\nWarning: this host has a backup target, but the member that accepted its join request does not. " +
+			"BACKUPS STOP WHILE THAT MEMBER LEADS.\n" +
+			"Set backup to the same value on all hosts, and restart them one at a time.")
+	case theirs != "":
+		j.Printf("\nWarning: this host does not have the cluster's backup targets. THE CLUSTER'S BACKUP STOPS WHILE THIS MEMBER LEADS.\n"+
+			"Set this in %s, in place of any other value:\n\n  backup = [\"%s\"]\n\n"+
+			"Copy the option backup-key-file and its file, the credentials and the unit's ReadWritePaths= from another host, if it has them.\n"+
+			"Then run \"systemctl restart %s\".",
+			j.config.path, strings.ReplaceAll(theirs, ",", `", "`), j.service.unit)
+	}
+}
