@@ -146,7 +146,8 @@ func (j *join) warnAboutBackup(shared map[string]string) {
 	case theirs != "":
 		j.Printf("\nWarning: this host does not have the cluster's backup targets. THE CLUSTER'S BACKUP STOPS WHILE THIS MEMBER LEADS.\n"+
 			"Set this in %s, in place of any other value:\n\n  backup = [\"%s\"]\n\n"+
-			"Copy the option backup-key-file and its file, the credentials and the unit's ReadWritePaths= from another host, if it has them.\n"+
+			"Copy the option backup-key-file and its file, the credentials and the unit's ReadWritePaths= "+
+			"from another host, if it has them.\n"+
 			"Then run \"systemctl restart %s\".",
 			j.config.path, strings.ReplaceAll(theirs, ",", `", "`), j.service.unit)
 	}

@@ -271,7 +271,7 @@ func TestJoinWarnsOfAMissingBackup(t *testing.T) {
 	var said fakeConsole
 	j := &join{setup: partialSetup(&config.Config{})}
 	j.Console = &said
-	j.warnOfMissingBackup(map[string]string{backupOption: "file:///a,s3://b/c"})
+	j.warnAboutBackup(map[string]string{backupOption: "file:///a,s3://b/c"})
 	testkit.Contains(t, said.String(), `backup = ["file:///a", "s3://b/c"]`)
 }
 
