@@ -200,7 +200,7 @@ func TestEmptiedMembersDoNotBootstrapOverTheirBackup(t *testing.T) {
 	})
 	testkit.Must(t, os.Rename(dir+"-away", dir))
 	second.Relaunch()
-	second.WantFailure(t, 78, "already holds a backup")
+	second.WantFailure(t, exitConfig, "already holds a backup")
 
 	testkit.Must(t, os.Rename(dir, dir+"-away"))
 	testkit.Must(t, os.Mkdir(dir, 0o700))
