@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"net"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -209,12 +210,12 @@ func TestEmptiedMembersDoNotBootstrapOverTheirBackup(t *testing.T) {
 
 func TestHungBackupTargetBlocksNoFirstStart(t *testing.T) {
 	t.Parallel()
-	s3 := startS3(t)
-	s3.inject(func(_ http.ResponseWriter, r *http.Request, _ http.Handler) bool {
-		<-r.Context().Done()
-		return true
+	hung := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t) // It never accepts a connection.
+	defer hung.Close()
+	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{
+		Env:  []string{"AWS_ACCESS_KEY_ID=key", "AWS_SECRET_ACCESS_KEY=secret"},
+		Args: []string{"--backup=s3://backups/kvd?region=test&endpoint=http://" + hung.Addr().String()},
 	})
-	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{Env: s3.variables, Args: []string{"--backup=s3://backups/kvd"}})
 	m.WaitLog("cannot check whether the backup target")
 }
 
