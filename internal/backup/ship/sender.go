@@ -320,9 +320,6 @@ func (s *stream) startSession(ctx context.Context, term uint64) (err error) {
 		return err
 	}
 	s.archive.Cluster = owner
-	if err := s.checkEncryption(ctx); err != nil {
-		return err
-	}
 	all, err := backup.GenerationsAt(ctx, s.archive)
 	if err != nil {
 		return err

@@ -48,6 +48,10 @@ func (s *session) open(ctx context.Context, all []backup.Generation, restartReas
 				"generation", s.shipper.generation, "behind", s.shipper.sent)
 			return nil
 		}
+		// A member without a key cannot resume an encrypted generation, so only a new one needs this check.
+		if err := s.checkEncryption(ctx); err != nil {
+			return err
+		}
 		s.log.Warn("starting a new backup generation with a snapshot", "reason", restartReason)
 	}
 	s.shipper.generation = nextGeneration(all)
