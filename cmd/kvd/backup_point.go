@@ -282,9 +282,8 @@ func (f *pointInTimeFlags) read(
 	reader := restore.NewReader(h, dir)
 	reader.Progress = progress
 	defer reader.Close() //nolint:errcheck // the database is discarded
-	end := restore.TuneGC()
+	defer restore.TuneGC()()
 	opened, err := f.open(ctx, t, h, reader)
-	end()
 	if err != nil {
 		return restore.ExplainTempSpace(err, dir)
 	}

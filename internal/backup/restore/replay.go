@@ -15,7 +15,7 @@ import (
 
 const (
 	// commitBytes is the size of the rows written in one commit.
-	commitBytes = 8 << 20
+	commitBytes = 4 << 20
 	// collectBytes is how many bytes of pending rows may accumulate in the state machine before
 	// they are collected. Collecting often keeps each batch small, so that appending to it copies
 	// less.

@@ -90,15 +90,15 @@ func isNoSpace(err error) bool {
 }
 
 // TuneGC configures the garbage collector for building a database, and returns a function that
-// reverts the change. A collection then starts after 60 MiB plus a quarter of the live heap have
-// been allocated. Without the fixed 60 MiB, a small heap would be collected constantly. They are a
-// quarter of a 240 MiB ballast, which counts as live heap but is never written and so uses no
+// reverts the change. A collection then starts after 24 MiB plus a quarter of the live heap have
+// been allocated. Without the fixed 24 MiB, a small heap would be collected constantly. They are a
+// quarter of a 96 MiB ballast, which counts as live heap but is never written and so uses no
 // physical memory.
 func TuneGC() (end func()) {
 	percent := debug.SetGCPercent(25)
 	reserved := []byte(nil)
 	if os.Getenv("GOMEMLIMIT") == "" { // the ballast would count toward the limit
-		reserved = make([]byte, 240<<20)
+		reserved = make([]byte, 96<<20)
 	}
 	return func() {
 		runtime.KeepAlive(reserved)
