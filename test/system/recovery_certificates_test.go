@@ -2,7 +2,6 @@ package system
 
 import (
 	"fmt"
-	"slices"
 	"strings"
 	"testing"
 
@@ -54,20 +53,19 @@ peer-trusted-ca-file = "/etc/kvd/ca.crt"
 	s.hosts[0].expect(kvctl+"get greeting", "hello")
 }
 
-// signers returns the hosts that have the CA keys, once there are several.
-func (s *site) signers() hostGroup {
-	s.hosts[0].waitFor("kvctl status | grep '^can sign'", ", ")
-	return slices.DeleteFunc(slices.Clone(s.hosts), func(h *host) bool {
-		_, status := h.try("test -e /var/lib/kvd/authority/keys")
-		return status != 0
-	})
+// signer returns the first host, once every host has the CA keys.
+func (s *site) signer() *host {
+	for _, h := range s.hosts {
+		h.waitFor("ls /var/lib/kvd/authority", "keys")
+	}
+	return s.hosts[0]
 }
 
 // expireCertificates keeps all hosts stopped until their certificates have expired. A container cannot have a clock
 // of its own, so the certificates get the shortest lifetime.
 func (s *site) expireCertificates() {
 	const expiresWithin = "openssl x509 -noout -in /var/lib/kvd/tls/peer.crt -checkend "
-	signer := s.signers()[0]
+	signer := s.signer()
 	signer.run("kvctl cluster authority --certificate-life=30s")
 	for _, h := range s.hosts {
 		h.waitFor(expiresWithin+"60", "will expire")
@@ -88,7 +86,7 @@ func (s *site) expireCertificates() {
 // starts the application again.
 func (s *site) expireClientCertificate() {
 	const issue = "kvctl client-certificate expiring --role=root --dir=expiring"
-	signer := s.signers()[0]
+	signer := s.signer()
 	signer.run(issue + " --ttl=1s")
 	signer.waitFor(readAs("expiring", "expiring"), "expired")
 	signer.waitFor("kvctl doctor", "the certificate that user expiring presents")
@@ -97,26 +95,23 @@ func (s *site) expireClientCertificate() {
 	signer.run("systemd-run --same-dir " + strings.Replace(readAs("expiring", "expiring"), "get", "watch", 1))
 }
 
-// loseSignersCertificates deletes the tls directory of every signer. The third host keeps running.
+// loseSignersCertificates deletes the tls directory of the only signer. The other hosts keep running.
 func (s *site) loseSignersCertificates() {
-	signers := s.signers()
-	signers.run("systemctl stop kvd; rm -r /var/lib/kvd/tls")
-	signers.run("systemctl start --no-block kvd")
-	for _, h := range signers {
-		h.runOnTerminal("kvd cluster create")
+	signer := s.signer()
+	signer.run("kvctl cluster authority --signers=one")
+	for _, h := range s.hosts[1:] {
+		h.waitFor("test -e /var/lib/kvd/authority/keys || echo deleted", "deleted")
 	}
+	signer.run("systemctl stop kvd; rm -r /var/lib/kvd/tls; systemctl start --no-block kvd")
+	signer.runOnTerminal("kvd cluster create")
+	signer.run("kvctl cluster authority --signers=several")
 }
 
-// loseAllCertificates is like loseSignersCertificates, but no member keeps running.
+// loseAllCertificates deletes the tls directory of every host, so that no member keeps running.
 func (s *site) loseAllCertificates() {
-	signers := s.signers()
+	s.signer()
 	s.hosts.run("systemctl stop kvd; rm -r /var/lib/kvd/tls")
-	signers.runConcurrently("kvd cluster create --yes")
-	for _, h := range s.hosts {
-		if !slices.Contains(signers, h) {
-			s.rejoin(h, signers[0])
-		}
-	}
+	s.hosts.runConcurrently("kvd cluster create --yes")
 }
 
 // expireFixtures gives a member additional ports with self-signed certificates, and replaces those with expired ones.
@@ -149,7 +144,7 @@ func (s *site) loseAuthority() {
 // restoreAuthority puts a copy of the CA keys on a host. The copy belongs to root.
 func (s *site) restoreAuthority() {
 	three := s.hosts[2]
-	s.signers()[0].run("cp -r /var/lib/kvd/authority /mnt/backup/")
+	s.signer().run("cp -r /var/lib/kvd/authority /mnt/backup/")
 	s.loseAuthority()
 	three.run("cp -r /mnt/backup/authority /var/lib/kvd/ && chown -R kvd: /var/lib/kvd/authority && systemctl restart kvd")
 	three.waitFor("kvctl client-certificate restored --role=root --dir=restored", "restored.crt")
@@ -159,7 +154,7 @@ func (s *site) restoreAuthority() {
 // replaceAuthority creates a new CA, and follows the last paragraph of "Lost CA keys".
 func (s *site) replaceAuthority() {
 	one := s.hosts[0]
-	s.signers()[0].run("kvctl client-certificate old --role=root --dir=/mnt/backup/old")
+	s.signer().run("kvctl client-certificate old --role=root --dir=/mnt/backup/old")
 	one.run("cp -r /mnt/backup/old .")
 	s.loseAuthority()
 	s.follow("Lost CA keys")

@@ -76,7 +76,7 @@ func TestASingleMemberRecoversAsDocumented(t *testing.T) {
 func proseWithBuiltInCA(s *site) {
 	s.repair("only the WAL files are intact", s.replayWALs) // The cluster must be young.
 	s.corruptionAlarms()
-	s.repair("all signers have lost their certificates", s.loseSignersCertificates)
+	s.repair("the only signer has lost its certificates", s.loseSignersCertificates)
 	s.repair("all certificates have expired", s.expireCertificates)
 	s.repair("a copy of the CA keys is put back", s.restoreAuthority)
 	s.repair("a rotation ends the trust in lost CA keys", s.replaceAuthority)
