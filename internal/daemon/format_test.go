@@ -6,6 +6,7 @@ import (
 	"path/filepath"
 	"reflect"
 	"testing"
+	"time"
 
 	"kvd/internal/config"
 	"kvd/internal/testkit"
@@ -37,5 +38,12 @@ func TestMemberWithTheSharedSettingsMarkerSharesItsCompaction(t *testing.T) {
 	want := map[string]string{"auto-compaction-retention": "1h"}
 	if got := fixtureConfig(t).Shared(); !reflect.DeepEqual(got, want) {
 		t.Errorf("joining hosts inherit %v, want %v", got, want)
+	}
+}
+
+func TestFirstQuorumPeriodsAreRead(t *testing.T) {
+	want := []quorumPeriod{{time.UnixMilli(1799153806002), time.UnixMilli(1799153808500)}}
+	if got := testkit.Value(readQuorumPeriods("testdata/2.0.0-dev/quorum-periods.json"))(t); !reflect.DeepEqual(got, want) {
+		t.Errorf("got %v, want %v", got, want)
 	}
 }

@@ -32,15 +32,19 @@ member db8e890f1e9ea027 "one" at [unix://one:2380], learner false
 `)
 }
 
-// No API lists the removed members.
-func TestFirstDatabaseKeepsItsRemovedMember(t *testing.T) {
-	t.Parallel()
-	paths := pathsIn(filepath.Join(unpack(t, "0.1.0-dev/member.tar.gz"), "data"))
-	database := testkit.Value(store.Open(paths.Database, store.Options{}))(t)
+// storedMembers returns what the database in dir/data knows about the membership, which is more than any API lists.
+func storedMembers(t *testing.T, dir string) member.View {
+	t.Helper()
+	database := testkit.Value(store.Open(pathsIn(filepath.Join(dir, "data")).Database, store.Options{}))(t)
 	defer database.Close()
 	reader := testkit.Value(database.Read())(t)
 	defer reader.Close()
-	equal(t, testkit.Value(member.Load(reader))(t).View().RemovedIDs(), []member.ID{0x1a7863e6f9295e86})
+	return testkit.Value(member.Load(reader))(t).View()
+}
+
+func TestFirstDatabaseKeepsItsRemovedMember(t *testing.T) {
+	t.Parallel()
+	equal(t, storedMembers(t, unpack(t, "0.1.0-dev/member.tar.gz")).RemovedIDs(), []member.ID{0x1a7863e6f9295e86})
 }
 
 // restoreInto returns the flags with which a restore creates the member that start expects.
@@ -81,6 +85,19 @@ func TestFirstBackupOfASuccessorIsRestored(t *testing.T) {
 	for revision, want := range map[string]string{"2": "before", "3192700466396": "after"} {
 		testkit.Contains(t, oracle.Kvctl(t).MustRun(t, "get", "key", "--backup", target, "--at", revision), "key\n"+want)
 	}
+}
+
+func TestFirstSuccessorKnowsItsPredecessorAndTheWritesLeftBehind(t *testing.T) {
+	t.Parallel()
+	dir := unpack(t, "2.0.0-dev/successor.tar.gz")
+	if !storedMembers(t, dir).Succeeds(748588408688067793) {
+		t.Error("the cluster does not know that it has replaced another")
+	}
+	m := start(t, dir)
+	got := testkit.Value(m.Client().Get(t.Context(), "key"))(t)
+	equal(t, fmt.Sprintf("%s at %d", got.Kvs[0].Value, got.Header.Revision), "kept at 3192821007865")
+	testkit.Contains(t, oracle.Kvctl(t).MustRun(t, "--endpoints="+m.ClientURL, "status"),
+		`the former member two (d9680fd676abc16b) at "unix://two:2380" has writes that this cluster lacks`)
 }
 
 func TestFirstRoleLimitsAreKeptAndEnforced(t *testing.T) {
