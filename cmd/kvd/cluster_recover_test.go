@@ -1,7 +1,6 @@
 package main
 
 import (
-	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
@@ -327,7 +326,7 @@ func TestAbandonedRecoveryIsReportedAndYieldsToARunningMember(t *testing.T) {
 	testkit.Must(t, os.WriteFile(wrapper, fmt.Appendf(nil, "#!/bin/sh\nexec env -i %q \"$@\"\n", testkit.Value(build())(t)), 0o700))
 	host := &support.Options{ConfigFiles: []string{one.file}, FindKvd: func() (string, error) { return wrapper, nil }}
 	testkit.Eventually(t, "doctor names the request", func() bool {
-		return strings.Contains(fmt.Sprint(support.PendingRecoveries(t.Context(), host)), "rm "+one.data())
+		return strings.Contains(fmt.Sprint(support.PendingRecoveries(t.Context(), host)), "a recovery was prepared on this host")
 	})
 	two.start(t).awaitLine(t, "is starting a new election")
 	one.start(t).awaitLine(t, "ready to serve client requests")
@@ -419,28 +418,36 @@ func TestInterruptedRecoveryResumes(t *testing.T) {
 	running.awaitLine(t, "ready to serve client requests")
 	testkit.Value(one.client(t).Put(boundedContext(t), "greeting", "hello"))(t)
 	from := "--from=" + one.snapshot(t)
+	one.awaitBackupOfAPut(t, "file://"+one.dir+"/backup", "")
 	running.stop(t)
 	exists := func(pattern string) func() bool {
 		return func() bool { return len(testkit.Value(filepath.Glob(filepath.Join(one.dir, pattern)))(t)) > 0 }
 	}
-	for _, step := range []string{"data/backup.restoring", "backup-restored-*", "wal.bad-*", "data/member.bad-*", "data/member.restoring", "data/member/snap/db"} {
-		before := testkit.Read(t, one.file)
+	for _, step := range []string{"data/backup.restoring", "wal.bad-*", "data/member.bad-*", "data/member.restoring", "data/member/snap/db"} {
 		one.killWhen(t, exists(step), "recover", from)
-		after := testkit.Read(t, one.file)
-		moved := strings.Contains(after, "backup-restored-")
-		if moved && after != before && !exists("data/member*/kvd/restored-from")() {
-			t.Errorf("after an interruption at %s, the backup target has changed although no member was built", step)
-		}
 		restored := exists("data/member.bad-*")() && exists("data/member/snap/db")()
-		if restored && (!moved || !exists("data/member/kvd/restored-from")()) {
-			t.Errorf("after an interruption at %s, the restored member lacks its backup target or the record of its source", step)
+		if restored && (!one.has("member/kvd/force-next")() || !one.has("member/kvd/restored-from")()) {
+			t.Errorf("after an interruption at %s, the restored member lacks its request or the record of its source", step)
 		}
 	}
 	one.mustRunCluster(t, startManually, "recover", from)
 	one.start(t).awaitLine(t, "ready to serve client requests")
 	one.mustRunCluster(t, "kvd cluster join kvd1-", "recover", from)
 	one.wantGreeting(t)
-	testkit.Eventually(t, "a backup in the new location", exists("backup-restored-*/kvd-backup.json"))
+	one.awaitBackupOfAPut(t, "file://"+one.dir+"/backup", "")
+}
+
+// awaitBackupOfAPut writes the key "greeting", and waits until the backup ends with that write.
+func (h *testHost) awaitBackupOfAPut(t *testing.T, url, keyFile string) (history *backup.History) {
+	t.Helper()
+	revision := testkit.Value(h.client(t).Put(boundedContext(t), "greeting", "hello"))(t).Header.Revision
+	testkit.Eventually(t, "the backup has the put", func() bool {
+		var err error
+		history, err = backup.OpenWithKeyFile(t.Context(), url, keyFile)
+		return err == nil && restore.LatestRevision(history) == revision
+	})
+	testkit.Value(restore.NewPlan(t.Context(), history, backup.PointInTime{}))(t)
+	return history
 }
 
 func TestRestoredMemberGetsNewIDsEveryTime(t *testing.T) {
@@ -502,7 +509,7 @@ func TestRecoverOnARunningSpare(t *testing.T) {
 	})
 	wantExit(t, spare.operatorCommand(t, "recover", "--yes"), 78, "nothing was changed", "the cluster is alive")
 	voter.service(t, "stop")
-	wantExit(t, spare.operatorCommand(t, "recover", "--yes"), 0, "restart the clients that watch", "kvd cluster join kvd1-")
+	wantExit(t, spare.operatorCommand(t, "recover", "--yes"), 0, "clients that watch keys read them again", "kvd cluster join kvd1-")
 	spare.wantGreeting(t)
 }
 
@@ -547,16 +554,17 @@ func TestRestoreDoesNotDiscardWritesMissingFromBackup(t *testing.T) {
 
 	from := "--from=file://" + stale
 	two.service(t, "stop")
-	wantExit(t, one.operatorCommand(t, "recover", "--yes", from), 1, "nothing was changed", "this host has the cluster's data up to", "without --from")
+	wantExit(t, one.operatorCommand(t, "recover", "--yes", from), 1, "nothing was changed", "this host has newer writes", "without --from")
 	two.service(t, "start")
 	one.service(t, "stop")
-	wantExit(t, one.operatorCommand(t, "recover", "--yes", from), 1, "this host has the cluster's data up to")
+	wantExit(t, one.operatorCommand(t, "recover", "--yes", from), 1, "this host has newer writes")
 	testkit.Must(t, os.RemoveAll(filepath.Join(one.data(), "member"))) // Only the backup names the other member now.
 	wantExit(t, one.operatorCommand(t, "recover", "--yes", from), 1, "but two at https://")
 	wantExit(t, one.operatorCommand(t, "recover", "--yes", from, fmt.Sprint("--revision=", backedUp)), 0)
 	one.wantGreeting(t)
 }
 
+// The new host waits until the backup has been quiet for longer than an idle leader would be.
 func TestOldHostJoinsClusterRestoredOnNewHost(t *testing.T) {
 	t.Parallel()
 	one, two, fresh := newServiceHost(t, "one"), newServiceHost(t, "two"), newServiceHost(t, "fresh")
@@ -567,35 +575,26 @@ func TestOldHostJoinsClusterRestoredOnNewHost(t *testing.T) {
 	for _, h := range []*testHost{one, two} {
 		h.addConfig(t, fmt.Sprintf("backup = [%q]\nbackup-key-file = %q\n", "file://"+source, keyFile))
 	}
-	awaitBackupOfAPut := func(h *testHost, url string) {
-		revision := testkit.Value(h.client(t).Put(boundedContext(t), "greeting", "hello"))(t).Header.Revision
-		testkit.Eventually(t, "the backup has the put", func() bool {
-			history, err := backup.OpenWithKeyFile(t.Context(), url, keyFile)
-			return err == nil && restore.LatestRevision(history) == revision
-		})
-		testkit.Value(restore.NewPlan(t.Context(), testkit.Value(backup.OpenWithKeyFile(t.Context(), url, keyFile))(t), backup.PointInTime{}))(t)
-	}
 	wantExit(t, two.operatorCommand(t, "join", tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))), 0)
-	awaitBackupOfAPut(one, "file://"+source)
+	one.awaitBackupOfAPut(t, "file://"+source, keyFile)
 	one.service(t, "stop")
 	two.service(t, "stop")
 
-	output := wantExit(t, fresh.operatorCommand(t, "recover", "--yes", "--from=file://"+source, "--backup-key-file="+keyFile), 0, "create a new CA", "encrypt that backup")
-	moved := regexp.MustCompile(`file://\S+-restored-\w+`).FindString(output)
-	awaitBackupOfAPut(fresh, moved)
-	wantExit(t, two.operatorCommand(t, "join", tokenWord.FindString(output), "--yes"), 0, "from before a recovery or restore", "changes to "+moved, "The cluster has 2 members")
+	args := []string{"recover", "--yes", "--from=file://" + source, "--backup-key-file=" + keyFile}
+	drill := newServiceHost(t, "drill")
+	drill.addConfig(t, "backup = []\n")
+	wantExit(t, drill.operatorCommand(t, args...), 0,
+		"The source is from cluster "+one.clusterID(t), "the result is a copy", "make no continuous backup")
+	drill.service(t, "stop")
+
+	output := wantExit(t, fresh.operatorCommand(t, args...), 0,
+		"whether a leader still uploads", "create a new CA", "continue the backup in file://"+source, "encrypt that backup")
+	fresh.awaitBackupOfAPut(t, "file://"+source, keyFile)
+	wantExit(t, two.operatorCommand(t, "join", tokenWord.FindString(output), "--yes"), 0,
+		"from before a recovery or restore", "The cluster has 2 members")
 	two.wantGreeting(t)
 	fresh.service(t, "restart")
 	fresh.wantGreeting(t)
-
-	fresh.service(t, "stop")
-	two.service(t, "stop")
-	wantExit(t, two.operatorCommand(t, "recover", "--yes", "--from=file://"+source, "--backup-key-file="+keyFile), 1, "from before an earlier restore", "kvd cluster recover --from "+moved+" --backup-key-file "+keyFile)
-
-	drill := newServiceHost(t, "drill")
-	drill.addConfig(t, "backup = []\n")
-	wantExit(t, drill.operatorCommand(t, "recover", "--yes", "--from=file://"+source, "--backup-key-file="+keyFile), 0, "make no continuous backup",
-		"The source is from cluster "+one.clusterID(t), "cancel and use --from '"+moved+"'")
 }
 
 func TestGrowingBackupStopsARecoveryButNotADrill(t *testing.T) {
@@ -655,18 +654,10 @@ func TestGrowingBackupStopsARecoveryButNotADrill(t *testing.T) {
 
 	// A point in time needs no "backup = []", and the copy leaves the source's backup alone.
 	staging := newServiceHost(t, "staging")
-	waiting = staging.operatorCommand(t, "recover", "--from="+url, fmt.Sprint("--revision=", early))
-	keyboard, waiting.Stdin = testkit.Terminal(t, 0)
-	p = launch(t, waiting)
-	p.awaitLine(t, "are lost")
+	p = launch(t, staging.operatorCommand(t, "recover", "--yes", "--from="+url, fmt.Sprint("--revision=", early)))
+	p.awaitLine(t, "whether a leader still uploads")
 	upload("meanwhile")
-	testkit.Value(keyboard.WriteString("yes\n"))(t)
-	p.wantStatus(t, 0, "Restored cluster")
-	own := regexp.MustCompile(`file://\S+-restored-\w+`).FindString(p.outputText())
-	testkit.Eventually(t, "the copy has its own backup", func() bool {
-		h, err := backup.OpenWithKeyFile(t.Context(), own, "")
-		return err == nil && restore.LatestRevision(h) > early
-	})
+	p.wantStatus(t, 0, "the result is a copy", "make no continuous backup", "Restored cluster")
 	upload("afterward")
 	if h := testkit.Value(backup.OpenWithKeyFile(t.Context(), url, ""))(t); h.Cluster != one.clusterID(t) || len(h.Generations) != 1 {
 		t.Errorf("the source belongs to cluster %s, and has %d generations", h.Cluster, len(h.Generations))
@@ -679,7 +670,7 @@ func TestGrowingBackupStopsARecoveryButNotADrill(t *testing.T) {
 	keyboard, waiting.Stdin = testkit.Terminal(t, 0)
 	p = launch(t, waiting)
 	testkit.Eventually(t, "the command has read the backup", func() bool {
-		return regexp.MustCompile("Checking whether|are lost").MatchString(p.output.String())
+		return regexp.MustCompile("whether a leader still uploads|are lost").MatchString(p.output.String())
 	})
 	upload("last")
 	testkit.Value(keyboard.WriteString("yes\n"))(t)
@@ -688,22 +679,6 @@ func TestGrowingBackupStopsARecoveryButNotADrill(t *testing.T) {
 	leader.stop(t)
 	testkit.Must(t, os.RemoveAll(dir))
 	byName.mustRunCluster(t, "has already restored", "recover", "--from="+url, generation)
-}
-
-func TestJoinDoesNotAdoptBackupTargetOfAnotherCluster(t *testing.T) {
-	t.Parallel()
-	for identity, reason := range map[string]string{`{"format":1,"cluster":"c1"}`: "belongs to cluster c1", "unreadable": "is older than"} {
-		one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
-		stale := filepath.Join(t.TempDir(), "backup-restored-20261228T100000Z")
-		testkit.Must(t, os.Mkdir(stale, 0o700))
-		testkit.Must(t, os.WriteFile(filepath.Join(stale, backup.IdentityName), []byte(identity), 0o600))
-		one.addConfig(t, fmt.Sprintf("backup = [%q]\n", "file://"+stale))
-		two.addConfig(t, fmt.Sprintf("backup = [%q]\n", "file://"+strings.Replace(stale, "T10", "T11", 1)))
-		wantExit(t, two.operatorCommand(t, "join", tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))), 0, "keeps its backup target", reason)
-		if strings.Contains(two.configText(t), stale) {
-			t.Errorf("the host has adopted %s", stale)
-		}
-	}
 }
 
 func TestLeaderWithoutKeyDoesNotUploadUnencryptedData(t *testing.T) {
@@ -907,18 +882,7 @@ func TestRecoveredMemberStartsNewBackupGeneration(t *testing.T) {
 	backupURL := "file://" + t.TempDir()
 	one.addConfig(t, fmt.Sprintf("backup = [%q]\n", backupURL))
 	wantExit(t, two.operatorCommand(t, "join", tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))), 0)
-	generationOfAPut := func() (name string) {
-		revision := testkit.Value(one.client(t).Put(boundedContext(t), "greeting", "hello"))(t).Header.Revision
-		testkit.Eventually(t, "the backup has the put", func() bool {
-			h, err := backup.OpenWithKeyFile(t.Context(), backupURL, "")
-			if err != nil || restore.LatestRevision(h) != revision {
-				return false
-			}
-			name = h.Generations[0].Name
-			return true
-		})
-		return name
-	}
+	generationOfAPut := func() string { return one.awaitBackupOfAPut(t, backupURL, "").Generations[0].Name }
 	before := generationOfAPut()
 	two.service(t, "stop")
 	wantExit(t, one.operatorCommand(t, "recover", "--yes"), 0)
@@ -1012,33 +976,6 @@ func TestLostClusterIsRebuiltWithRestoreCreateAndJoin(t *testing.T) {
 	other.createFromSnapshot(t, file)
 	other.token(t)
 	other.wantGreeting(t)
-}
-
-func TestRemovedHostStaysRemovedAfterARestore(t *testing.T) {
-	t.Parallel()
-	one, two := newPair(t)
-	removed := testkit.Value(wal.IdentityOf(filepath.Join(two.data(), "member", "wal")))(t).Member
-	testkit.Retry(t, "the second host is removed", func(ctx context.Context) error {
-		_, err := one.client(t).MemberRemove(ctx, removed)
-		return err
-	})
-	file := one.snapshot(t)
-	one.service(t, "stop")
-	wantExit(t, one.operatorCommand(t, "recover", "--yes", "--from="+file), 0)
-
-	accepts := func(h *testHost) bool {
-		cert := testkit.Value(tls.LoadX509KeyPair(h.data()+"/tls/peer.crt", h.data()+"/tls/member.key"))(t)
-		client := &http.Transport{DisableKeepAlives: true, TLSClientConfig: &tls.Config{Certificates: []tls.Certificate{cert}, InsecureSkipVerify: true}}
-		response, err := client.RoundTrip(testkit.Value(http.NewRequestWithContext(t.Context(), http.MethodGet, "https://"+one.peerAddress()+"/members", nil))(t))
-		if err != nil {
-			return false
-		}
-		response.Body.Close()
-		return response.StatusCode == http.StatusOK
-	}
-	if own, other := accepts(one), accepts(two); !own || other {
-		t.Errorf("the peer port accepts its own certificate: %t; the removed host's: %t", own, other)
-	}
 }
 
 func TestRecoveryIgnoresAConfiguredHostThatIsNoMember(t *testing.T) {

@@ -166,14 +166,9 @@ func (h *testHost) memberID(t *testing.T) uint64 {
 func TestOneCommandReplacesAMember(t *testing.T) {
 	t.Parallel() // This test spends most of its time waiting.
 	one, two, three := newServiceHost(t, "one"), newServiceHost(t, "two"), newServiceHost(t, "three")
-	old := "file://" + t.TempDir() + "/backup"
-	backup := old + "-restored-20260101T000000Z"
-	one.addConfig(t, "backup = \""+backup+"\"\n")
-	three.addConfig(t, "backup = \""+old+"\"\n")
 	token := tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))
 	wantExit(t, two.operatorCommand(t, "join", token), 0)
-	wantExit(t, three.operatorCommand(t, "join", token), 0, "The cluster was restored")
-	testkit.Contains(t, testkit.Read(t, three.file), backup)
+	wantExit(t, three.operatorCommand(t, "join", token), 0)
 	testkit.Value(one.client(t).Put(boundedContext(t), "greeting", "hello"))(t)
 	id := three.memberID(t)
 	wantReplaced := func(h *testHost) {

@@ -121,6 +121,7 @@ func TestRestoredFilesMatchEtcdutl(t *testing.T) {
 	file := kubernetesSnapshot(t)
 	unpacked := t.TempDir()
 	unpackDataDir(t, unpacked)
+	asEtcdutl := linkedAs(t, oracle.Kvd(t), "etcdutl") // Under its own name, kvd also records which cluster the result replaces.
 	for name, c := range map[string]struct {
 		file         string
 		flags, plain []string // for both; only for kvd
@@ -139,7 +140,7 @@ func TestRestoredFilesMatchEtcdutl(t *testing.T) {
 			t.Parallel()
 			ours, theirs := filepath.Join(t.TempDir(), "d"), filepath.Join(t.TempDir(), "d")
 			args := append([]string{"snapshot", "restore", c.file}, c.flags...)
-			oracle.Kvd(t).MustRun(t, append(append(args, "--data-dir="+ours), c.plain...)...)
+			asEtcdutl.MustRun(t, append(append(args, "--data-dir="+ours), c.plain...)...)
 			args = append(args, "--data-dir="+theirs)
 			if name == "by standard" {
 				args = append(args, "--bump-revision=1000000000", "--mark-compacted")
@@ -155,7 +156,8 @@ func TestRestoreHonorsTheWALDirectory(t *testing.T) {
 	file := kubernetesSnapshot(t)
 	dir := t.TempDir()
 	at := func(name string) string { return filepath.Join(dir, name) }
-	oracle.Kvd(t).MustRun(t, "snapshot", "restore", file, "--data-dir", at("ours"), "--wal-dir", at("our wal"), "--bump-revision=0")
+	linkedAs(t, oracle.Kvd(t), "etcdutl").MustRun(t, "snapshot", "restore", file,
+		"--data-dir", at("ours"), "--wal-dir", at("our wal"), "--bump-revision=0")
 	oracle.Etcdutl(t).MustRun(t, "snapshot", "restore", file, "--data-dir", at("theirs"), "--wal-dir", at("their wal"))
 	wantSameMember(t, at("ours"), at("theirs"), at("our wal"), at("their wal"))
 }

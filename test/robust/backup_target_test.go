@@ -7,7 +7,6 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -160,13 +159,10 @@ func TestRecoverNamesANewerBackupWithTheCommandThatRestoresIt(t *testing.T) {
 	one.Restart()
 	testkit.Contains(t, one.MustKvctl("get", "greeting"), "hello")
 
-	// The restored cluster has a new target, and a repeated restore must name it.
-	newer := regexp.MustCompile(`s3://backups/kvd-restored-[^"]+`).FindString(testkit.Read(t, one.ConfigFile))
-	testkit.Contains(t, newer, "?endpoint="+endpoint)
-	putAndAwaitBackup(one, newer)
+	// A repeated command keeps the restored cluster, which continues the backup.
+	putAndAwaitBackup(one, target)
 	one.Kill()
-	testkit.Contains(t, one.KvdCluster("recover", "--from", target, keyFlag), "has already restored",
-		fmt.Sprintf(`"kvd cluster recover --from '%s' --backup-key-file %s"`, newer, keyFile))
+	testkit.Contains(t, one.KvdCluster("recover", "--from", target, keyFlag), "has already restored")
 }
 
 func TestUnreadableSnapshotStopsNeitherTheUploadsNorLaterRestores(t *testing.T) {
