@@ -145,19 +145,14 @@ func TestOnlyAMemberMayExchangeSidesFromAnotherAddress(t *testing.T) {
 func TestRecoveryWithoutCAKeysStopsOtherSurvivors(t *testing.T) {
 	t.Parallel()
 	hosts := []*testHost{newServiceHost(t, "one"), newServiceHost(t, "two"), newServiceHost(t, "three"), newServiceHost(t, "four")}
+	wantExit(t, hosts[0].operatorCommand(t, "create"), 0)
+	hosts[0].becomeOnlySigner(t)
 	for _, h := range hosts[1:] {
 		wantExit(t, h.operatorCommand(t, "join", tokenWord.FindString(wantExit(t, hosts[0].operatorCommand(t, "create"), 0))), 0)
 	}
-	var survivors []*testHost
-	testkit.Eventually(t, "two signers", func() bool {
-		survivors = slices.DeleteFunc(slices.Clone(hosts), func(h *testHost) bool { return h.has(pki.KeysFile)() })
-		return len(survivors) == 2
-	})
-	for _, h := range hosts {
-		if !slices.Contains(survivors, h) {
-			h.service(t, "stop")
-		}
-	}
+	hosts[0].service(t, "stop")
+	hosts[1].service(t, "stop")
+	survivors := hosts[2:]
 	// If the other survivor has the newer log, the command names it.
 	output, err := survivors[0].operatorCommand(t, "recover", "--yes").CombinedOutput()
 	if strings.Contains(string(output), "the best survivor is") {
@@ -539,7 +534,9 @@ func TestRestoreDoesNotDiscardWritesMissingFromBackup(t *testing.T) {
 	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
 	live, stale := t.TempDir(), filepath.Join(t.TempDir(), "stale")
 	one.addConfig(t, fmt.Sprintf("backup = [%q]\n", "file://"+live))
-	wantExit(t, two.operatorCommand(t, "join", tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))), 0)
+	token := tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))
+	one.awaitBackupOfAPut(t, "file://"+live, "") // A host inherits only a directory that holds a backup.
+	wantExit(t, two.operatorCommand(t, "join", token), 0)
 	backedUp := testkit.Value(one.client(t).Put(boundedContext(t), "greeting", "hello"))(t).Header.Revision
 	testkit.Eventually(t, "a copy of the backup has the key", func() bool {
 		testkit.Must(t, os.RemoveAll(stale))
@@ -687,7 +684,7 @@ func TestLeaderWithoutKeyDoesNotUploadUnencryptedData(t *testing.T) {
 	dir, keyFile := t.TempDir(), filepath.Join(t.TempDir(), "key")
 	testkit.Must(t, os.WriteFile(keyFile, []byte(strings.Repeat("5a", 32)), 0o600))
 	one.addConfig(t, fmt.Sprintf("backup = [%q]\nbackup-key-file = %q\n", "file://"+dir, keyFile))
-	two.addConfig(t, fmt.Sprintf("backup = [%q]\n", "file://"+dir))
+	two.addConfig(t, fmt.Sprintf("backup = [%q]\nbackup-key-file = \"\"\n", "file://"+dir)) // Otherwise the host inherits the key.
 	wantExit(t, two.operatorCommand(t, "join", tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))), 0)
 	testkit.Value(one.client(t).MoveLeader(boundedContext(t), two.memberID(t)))(t)
 	log := filepath.Join(two.dir, "log")
@@ -732,25 +729,18 @@ func TestJoinDistinguishesClustersWithSameCA(t *testing.T) {
 	two.wantGreeting(t)
 }
 
-// newTrio returns the hosts of a three-member cluster: two signers, and a host without the CA keys.
-func newTrio(t *testing.T) (one, signer, plain *testHost) {
+// newTrio returns the hosts of a three-member cluster, and the token that they have used up. prepare runs on the first
+// host before the others join.
+func newTrio(t *testing.T, prepare ...func(*testHost, *testing.T)) (one, two, three *testHost, token string) {
 	t.Helper()
-	one, signer, plain, _ = newTrioWithToken(t)
-	return one, signer, plain
-}
-
-// newTrioWithToken is like newTrio, but also returns the token that the hosts have used up.
-func newTrioWithToken(t *testing.T) (one, signer, plain *testHost, token string) {
-	t.Helper()
-	one, signer, plain = newServiceHost(t, "one"), newServiceHost(t, "two"), newServiceHost(t, "three")
+	one, two, three = newServiceHost(t, "one"), newServiceHost(t, "two"), newServiceHost(t, "three")
 	token = tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))
-	wantExit(t, signer.operatorCommand(t, "join", token), 0)
-	wantExit(t, plain.operatorCommand(t, "join", token), 0)
-	testkit.Eventually(t, "a second signer", func() bool {
-		signer, plain = plain, signer
-		return signer.has(pki.KeysFile)()
-	})
-	return one, signer, plain, token
+	for _, step := range prepare {
+		step(one, t)
+	}
+	wantExit(t, two.operatorCommand(t, "join", token), 0)
+	wantExit(t, three.operatorCommand(t, "join", token), 0)
+	return one, two, three, token
 }
 
 // splitOff recovers a host, and stops it. The other two then serve as if it had been cut off.
@@ -785,25 +775,25 @@ func (h *testHost) wantLogged(t *testing.T, text string) {
 
 func TestSplitBrainIsReportedDespiteNewCAAndRemoval(t *testing.T) {
 	t.Parallel()
-	one, signer, recovered := newTrio(t)
-	testkit.Contains(t, recovered.splitOff(t, one, signer), "a new CA will be created")
+	one, two, recovered, _ := newTrio(t, (*testHost).becomeOnlySigner)
+	testkit.Contains(t, recovered.splitOff(t, one, two), "a new CA will be created")
 	id := testkit.Value(wal.IdentityOf(filepath.Join(recovered.data(), "member", "wal")))(t).Member
 	testkit.Value(one.client(t).MemberRemove(boundedContext(t), id))(t)
 	recovered.service(t, "start")
-	recovered.wantLogged(t, "a separate cluster has one, "+signer.name+" (revision")
+	recovered.wantLogged(t, "a separate cluster has one, two (revision")
 	one.wantLogged(t, "a separate cluster has "+recovered.name+" (revision")
 }
 
 func TestRecoveredHostDetectsAndJoinsFormerCluster(t *testing.T) {
 	t.Parallel()
-	one, signer, plain := newTrio(t)
-	one.splitOff(t, signer, plain)
-	testkit.Value(signer.client(t).Put(boundedContext(t), "greeting", "hello"))(t)
+	one, two, three, _ := newTrio(t)
+	one.splitOff(t, two, three)
+	testkit.Value(two.client(t).Put(boundedContext(t), "greeting", "hello"))(t)
 	one.service(t, "start")
 	one.wantLogged(t, "split-brain: ")
-	signer.wantLogged(t, "split-brain: ")
+	two.wantLogged(t, "split-brain: ")
 
-	token := tokenWord.FindString(wantExit(t, signer.operatorCommand(t, "create"), 0))
+	token := tokenWord.FindString(wantExit(t, two.operatorCommand(t, "create"), 0))
 	wantExit(t, one.operatorCommand(t, "join", token, "--yes"), 0, "recovered as a separate cluster", "The cluster has 3 members")
 	one.wantGreeting(t)
 }
@@ -811,8 +801,8 @@ func TestRecoveredHostDetectsAndJoinsFormerCluster(t *testing.T) {
 // Starting the recovered member would make the others exit.
 func TestJoinDoesNotStartARecoveredHostWithoutAPreview(t *testing.T) {
 	t.Parallel()
-	one, recovered, plain, usedUp := newTrioWithToken(t)
-	recovered.splitOff(t, one, plain)
+	one, recovered, three, usedUp := newTrio(t)
+	recovered.splitOff(t, one, three)
 	fresh := tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))
 	for name, c := range map[string]struct{ token, want string }{
 		"used up":              {usedUp, "recovered as a separate cluster"}, // The cluster accepts it from its members.
@@ -864,13 +854,13 @@ func withLostConnection(t *testing.T, text string, n int) string {
 
 func TestRecoveredHostWithNewMembersJoinsFormerCluster(t *testing.T) {
 	t.Parallel()
-	one, signer, plain := newTrio(t)
-	ownToken := tokenWord.FindString(one.splitOff(t, signer, plain))
-	testkit.Value(signer.client(t).Put(boundedContext(t), "greeting", "hello"))(t)
+	one, two, three, _ := newTrio(t)
+	ownToken := tokenWord.FindString(one.splitOff(t, two, three))
+	testkit.Value(two.client(t).Put(boundedContext(t), "greeting", "hello"))(t)
 	one.service(t, "start")
 	wantExit(t, newServiceHost(t, "four").operatorCommand(t, "join", ownToken), 0, "The cluster has 2 members")
 
-	token := tokenWord.FindString(wantExit(t, signer.operatorCommand(t, "create"), 0))
+	token := tokenWord.FindString(wantExit(t, two.operatorCommand(t, "create"), 0))
 	wantExit(t, one.operatorCommand(t, "join", token, "--yes"), 0, "recovered as a separate cluster", "The cluster has 3 members")
 	one.wantGreeting(t)
 }
@@ -881,7 +871,9 @@ func TestRecoveredMemberStartsNewBackupGeneration(t *testing.T) {
 	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
 	backupURL := "file://" + t.TempDir()
 	one.addConfig(t, fmt.Sprintf("backup = [%q]\n", backupURL))
-	wantExit(t, two.operatorCommand(t, "join", tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))), 0)
+	token := tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))
+	one.awaitBackupOfAPut(t, backupURL, "") // A host inherits only a directory that holds a backup.
+	wantExit(t, two.operatorCommand(t, "join", token), 0)
 	generationOfAPut := func() string { return one.awaitBackupOfAPut(t, backupURL, "").Generations[0].Name }
 	before := generationOfAPut()
 	two.service(t, "stop")
