@@ -181,7 +181,7 @@ func TestARecoveryResetsWatchesAndReportsTheWritesThatItLeftBehind(t *testing.T)
 	testkit.Contains(t, one.KvdCluster("recover"), "remove all other members")
 	startHosts(one)
 	wantReset()
-	one.awaitStatus("healthy")
+	one.awaitStatus("healthy: ")
 
 	two.Launch()
 	wantRemoved(t, two)
@@ -191,18 +191,18 @@ func TestARecoveryResetsWatchesAndReportsTheWritesThatItLeftBehind(t *testing.T)
 	one.awaitStatus("DEGRADED", "former member two")
 	testkit.Contains(t, two.readLeftBehindWrites(), "app/kept", "app/lost")
 	two.rejoinStatic(one)
-	one.awaitStatus("healthy")
+	one.awaitStatus("healthy: ")
 
 	three.Launch()
 	wantRemoved(t, three)
 	id := regexp.MustCompile(`former member three \((\w+)\)`).FindStringSubmatch(one.awaitStatus("DEGRADED", "former member three ("))[1]
 	one.MustKvctl("member", "remove", id)
-	one.awaitStatus("healthy")
+	one.awaitStatus("healthy: ")
 	one.Kill()
 	startHosts(one)
 	three.Launch()
 	wantRemoved(t, three)
-	one.awaitStatus("healthy")
+	one.awaitStatus("healthy: ")
 }
 
 // readLeftBehindWrites runs the guide's commands on a host whose member has exited, and returns the output of the last.
@@ -260,7 +260,7 @@ func TestEarlierMembersExitWhenTheyMeetTheSuccessor(t *testing.T) {
 			hosts[1].Launch()
 			hosts[2].Launch()
 			wantRemoved(t, hosts[1:]...)
-			one.awaitStatus("healthy")
+			one.awaitStatus("healthy: ")
 		})
 	}
 }
@@ -288,7 +288,7 @@ func TestTheSuccessorsPeerPortRejectsEveryEarlierMember(t *testing.T) {
 			hosts[1].Launch()
 			hosts[2].Launch()
 			wantRemoved(t, hosts[1:3]...)
-			one.awaitStatus("healthy")
+			one.awaitStatus("healthy: ")
 			for h, certificate := range certificates {
 				client := &http.Transport{
 					DisableKeepAlives: true, TLSClientConfig: &tls.Config{Certificates: []tls.Certificate{certificate}, InsecureSkipVerify: true},
@@ -342,7 +342,7 @@ func TestDrillsAndAMistakenSuccessorStopNoWorkingCluster(t *testing.T) {
 				h.awaitStatus("SEVERAL CLUSTERS")
 				h.putKey("greeting")
 			}
-			drill.awaitStatus("healthy")
+			drill.awaitStatus("healthy: ")
 		})
 	}
 }
