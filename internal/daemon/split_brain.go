@@ -165,7 +165,7 @@ func (w *splitBrainWatch) ownSide(ctx context.Context) (peer.Side, error) {
 		return peer.Side{}, err
 	}
 	v := w.cluster.replica.View()
-	own := peer.Side{Cluster: w.id, Revision: v.Keys.Revision()}
+	own := peer.Side{Cluster: w.id, Revision: v.Keys.Revision(), Predecessors: v.Members.Predecessors()}
 	for _, m := range v.Members.Members() {
 		own.Members = append(own.Members, member.Member{ID: m.ID, Name: m.Name})
 	}
@@ -247,7 +247,6 @@ func (w *splitBrainWatch) exchangeWithFormer(ctx context.Context, own peer.Side)
 	}
 	own.Survivor = w.cluster.self
 	own.Age = peer.RecoveryAge(r.Time)
-	own.Predecessors = w.cluster.replica.View().Members.Predecessors()
 	for _, m := range r.Former {
 		own.Removed = append(own.Removed, m.ID)
 	}

@@ -30,7 +30,8 @@ type Side struct {
 	Survivor member.ID   `json:"survivor,omitempty"`
 	Age      string      `json:"recovery-age,omitempty"`
 	Removed  []member.ID `json:"removed,omitempty"`
-	// It also adds the clusters that a restore has replaced. An unrelated cluster can have a member with a removed ID.
+
+	// Predecessors are the clusters that a restore has replaced. An unrelated cluster can have a member with a removed ID.
 	Predecessors []member.ClusterID `json:"predecessors,omitempty"`
 
 	// Sender lets a successor tell whether an earlier member has writes that the successor lacks. It may be nil.
