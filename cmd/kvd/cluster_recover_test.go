@@ -408,6 +408,7 @@ func TestInterruptedRecoveryResumes(t *testing.T) {
 	t.Parallel()
 	one := newTestHost(t, "one")
 	one.addConfig(t, "wal-dir = \""+filepath.Join(one.dir, "wal")+"\"\nbackup = [\"file://"+one.dir+"/backup\"]\n")
+	testkit.Must(t, os.Mkdir(filepath.Join(one.dir, "backup"), 0o700))
 	one.mustRunCluster(t, startManually, "create")
 	running := one.start(t)
 	running.awaitLine(t, "ready to serve client requests")

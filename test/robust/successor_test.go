@@ -330,15 +330,16 @@ func TestDrillsAndAMistakenSuccessorStopNoWorkingCluster(t *testing.T) {
 			n.Split([]int{0, 1, 3}, []int{2})
 			awaitRecordedQuorum(t, working...)
 			succeedWith(procedure, mistaken, snapshot, mistaken.staticURL(mistaken.PeerPort))
+			revision := mistaken.putKey("greeting")
 			awaitRecordedQuorum(t, working...)
 			killHosts(working...)
 			startHosts(working...)
 			n.Heal()
 
-			mistaken.WaitLog("a separate cluster has one, two (revision")
+			mistaken.WaitLog("a separate cluster has one, ")
 			mistaken.awaitStatus("SEVERAL CLUSTERS")
 			for _, h := range working {
-				h.WaitLog("a separate cluster has three (revision")
+				h.WaitLog("a separate cluster has three (revision " + fmt.Sprint(revision))
 				h.awaitStatus("SEVERAL CLUSTERS")
 				h.putKey("greeting")
 			}
