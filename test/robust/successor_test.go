@@ -205,21 +205,20 @@ func TestARecoveryResetsWatchesAndReportsTheWritesThatItLeftBehind(t *testing.T)
 	one.awaitStatus("healthy: ")
 }
 
-// readLeftBehindWrites runs the guide's commands on a host whose member has exited, and returns the output of the last.
+// readLeftBehindWrites runs the guide's commands on a host whose member has exited, and returns the keys under app/.
 func (h *managed) readLeftBehindWrites() (output string) {
 	t := h.t
 	t.Helper()
 	_, section, _ := strings.Cut(testkit.Read(t, "../../docs/guides/disaster-recovery.md"), "\n## Writes that were left behind\n")
 	section, _, _ = strings.Cut(section, "\n## ")
-	paths := strings.NewReplacer("/var/lib/kvd", h.DataFile(""), "/var/tmp", filepath.Dir(h.ConfigFile), "# kvd ", "# exec "+h.Server.Path+" ",
-		"# kvctl ", "# "+oracle.Kvctl(t).Path+" ")
-	lines := regexp.MustCompile(`(?m)^host3# (.*?)( &)?$`).FindAllStringSubmatch(paths.Replace(section), -1)
+	paths := strings.NewReplacer("/var/lib/kvd", h.DataFile(""), "/var/tmp", filepath.Dir(h.ConfigFile), "\n", " ")
+	lines := regexp.MustCompile("`(?:mkdir|kvd|kvctl) ([-/][^`]*)`").FindAllStringSubmatch(paths.Replace(section), -1)
 	if len(lines) != 3 {
 		t.Fatalf("the guide has the commands %q", lines)
 	}
-	testkit.Output(t, "sh", "-ec", lines[0][1])
+	testkit.Output(t, "sh", "-ec", "mkdir "+lines[0][1])
 	var log testkit.Log
-	server := exec.CommandContext(t.Context(), "sh", "-c", lines[1][1])
+	server := exec.CommandContext(t.Context(), h.Server.Path, strings.Fields(lines[1][1])...)
 	server.Env, server.Stderr = oracle.Environment(), &log
 	testkit.Must(t, server.Start())
 	defer func() {
@@ -227,7 +226,7 @@ func (h *managed) readLeftBehindWrites() (output string) {
 		server.Wait()
 	}()
 	log.Wait(t, "ready to serve client requests")
-	return oracle.Binary{Name: "kvctl", Path: "sh"}.MustRun(t, "-ec", lines[2][1])
+	return oracle.Kvctl(t).MustRun(t, lines[2][1], "get", "--prefix", "app/")
 }
 
 // succeedWith makes a stopped host the successor of its cluster, and starts it. peerURL is the host's.
