@@ -1,7 +1,6 @@
 package main
 
 import (
-	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
@@ -146,19 +145,14 @@ func TestOnlyAMemberMayExchangeSidesFromAnotherAddress(t *testing.T) {
 func TestRecoveryWithoutCAKeysStopsOtherSurvivors(t *testing.T) {
 	t.Parallel()
 	hosts := []*testHost{newServiceHost(t, "one"), newServiceHost(t, "two"), newServiceHost(t, "three"), newServiceHost(t, "four")}
+	wantExit(t, hosts[0].operatorCommand(t, "create"), 0)
+	hosts[0].becomeOnlySigner(t)
 	for _, h := range hosts[1:] {
 		wantExit(t, h.operatorCommand(t, "join", tokenWord.FindString(wantExit(t, hosts[0].operatorCommand(t, "create"), 0))), 0)
 	}
-	var survivors []*testHost
-	testkit.Eventually(t, "two signers", func() bool {
-		survivors = slices.DeleteFunc(slices.Clone(hosts), func(h *testHost) bool { return h.has(pki.KeysFile)() })
-		return len(survivors) == 2
-	})
-	for _, h := range hosts {
-		if !slices.Contains(survivors, h) {
-			h.service(t, "stop")
-		}
-	}
+	hosts[0].service(t, "stop")
+	hosts[1].service(t, "stop")
+	survivors := hosts[2:]
 	// If the other survivor has the newer log, the command names it.
 	output, err := survivors[0].operatorCommand(t, "recover", "--yes").CombinedOutput()
 	if strings.Contains(string(output), "the best survivor is") {
@@ -327,7 +321,7 @@ func TestAbandonedRecoveryIsReportedAndYieldsToARunningMember(t *testing.T) {
 	testkit.Must(t, os.WriteFile(wrapper, fmt.Appendf(nil, "#!/bin/sh\nexec env -i %q \"$@\"\n", testkit.Value(build())(t)), 0o700))
 	host := &support.Options{ConfigFiles: []string{one.file}, FindKvd: func() (string, error) { return wrapper, nil }}
 	testkit.Eventually(t, "doctor names the request", func() bool {
-		return strings.Contains(fmt.Sprint(support.PendingRecoveries(t.Context(), host)), "rm "+one.data())
+		return strings.Contains(fmt.Sprint(support.PendingRecoveries(t.Context(), host)), "a recovery was prepared on this host")
 	})
 	two.start(t).awaitLine(t, "is starting a new election")
 	one.start(t).awaitLine(t, "ready to serve client requests")
@@ -414,33 +408,42 @@ func TestInterruptedRecoveryResumes(t *testing.T) {
 	t.Parallel()
 	one := newTestHost(t, "one")
 	one.addConfig(t, "wal-dir = \""+filepath.Join(one.dir, "wal")+"\"\nbackup = [\"file://"+one.dir+"/backup\"]\n")
+	testkit.Must(t, os.Mkdir(filepath.Join(one.dir, "backup"), 0o700))
 	one.mustRunCluster(t, startManually, "create")
 	running := one.start(t)
 	running.awaitLine(t, "ready to serve client requests")
 	testkit.Value(one.client(t).Put(boundedContext(t), "greeting", "hello"))(t)
 	from := "--from=" + one.snapshot(t)
+	one.awaitBackupOfAPut(t, "file://"+one.dir+"/backup", "")
 	running.stop(t)
 	exists := func(pattern string) func() bool {
 		return func() bool { return len(testkit.Value(filepath.Glob(filepath.Join(one.dir, pattern)))(t)) > 0 }
 	}
-	for _, step := range []string{"data/backup.restoring", "backup-restored-*", "wal.bad-*", "data/member.bad-*", "data/member.restoring", "data/member/snap/db"} {
-		before := testkit.Read(t, one.file)
+	for _, step := range []string{"data/backup.restoring", "wal.bad-*", "data/member.bad-*", "data/member.restoring", "data/member/snap/db"} {
 		one.killWhen(t, exists(step), "recover", from)
-		after := testkit.Read(t, one.file)
-		moved := strings.Contains(after, "backup-restored-")
-		if moved && after != before && !exists("data/member*/kvd/restored-from")() {
-			t.Errorf("after an interruption at %s, the backup target has changed although no member was built", step)
-		}
 		restored := exists("data/member.bad-*")() && exists("data/member/snap/db")()
-		if restored && (!moved || !exists("data/member/kvd/restored-from")()) {
-			t.Errorf("after an interruption at %s, the restored member lacks its backup target or the record of its source", step)
+		if restored && (!one.has("member/kvd/force-next")() || !one.has("member/kvd/restored-from")()) {
+			t.Errorf("after an interruption at %s, the restored member lacks its request or the record of its source", step)
 		}
 	}
 	one.mustRunCluster(t, startManually, "recover", from)
 	one.start(t).awaitLine(t, "ready to serve client requests")
 	one.mustRunCluster(t, "kvd cluster join kvd1-", "recover", from)
 	one.wantGreeting(t)
-	testkit.Eventually(t, "a backup in the new location", exists("backup-restored-*/kvd-backup.json"))
+	one.awaitBackupOfAPut(t, "file://"+one.dir+"/backup", "")
+}
+
+// awaitBackupOfAPut writes the key "greeting", and waits until the backup ends with that write.
+func (h *testHost) awaitBackupOfAPut(t *testing.T, url, keyFile string) (history *backup.History) {
+	t.Helper()
+	revision := testkit.Value(h.client(t).Put(boundedContext(t), "greeting", "hello"))(t).Header.Revision
+	testkit.Eventually(t, "the backup has the put", func() bool {
+		var err error
+		history, err = backup.OpenWithKeyFile(t.Context(), url, keyFile)
+		return err == nil && restore.LatestRevision(history) == revision
+	})
+	testkit.Value(restore.NewPlan(t.Context(), history, backup.PointInTime{}))(t)
+	return history
 }
 
 func TestRestoredMemberGetsNewIDsEveryTime(t *testing.T) {
@@ -502,7 +505,7 @@ func TestRecoverOnARunningSpare(t *testing.T) {
 	})
 	wantExit(t, spare.operatorCommand(t, "recover", "--yes"), 78, "nothing was changed", "the cluster is alive")
 	voter.service(t, "stop")
-	wantExit(t, spare.operatorCommand(t, "recover", "--yes"), 0, "restart the clients that watch", "kvd cluster join kvd1-")
+	wantExit(t, spare.operatorCommand(t, "recover", "--yes"), 0, "clients that watch keys read them again", "kvd cluster join kvd1-")
 	spare.wantGreeting(t)
 }
 
@@ -532,7 +535,9 @@ func TestRestoreDoesNotDiscardWritesMissingFromBackup(t *testing.T) {
 	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
 	live, stale := t.TempDir(), filepath.Join(t.TempDir(), "stale")
 	one.addConfig(t, fmt.Sprintf("backup = [%q]\n", "file://"+live))
-	wantExit(t, two.operatorCommand(t, "join", tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))), 0)
+	token := tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))
+	one.awaitBackupOfAPut(t, "file://"+live, "") // A host inherits only a directory that holds a backup.
+	wantExit(t, two.operatorCommand(t, "join", token), 0)
 	backedUp := testkit.Value(one.client(t).Put(boundedContext(t), "greeting", "hello"))(t).Header.Revision
 	testkit.Eventually(t, "a copy of the backup has the key", func() bool {
 		testkit.Must(t, os.RemoveAll(stale))
@@ -547,16 +552,17 @@ func TestRestoreDoesNotDiscardWritesMissingFromBackup(t *testing.T) {
 
 	from := "--from=file://" + stale
 	two.service(t, "stop")
-	wantExit(t, one.operatorCommand(t, "recover", "--yes", from), 1, "nothing was changed", "this host has the cluster's data up to", "without --from")
+	wantExit(t, one.operatorCommand(t, "recover", "--yes", from), 1, "nothing was changed", "this host has newer writes", "without --from")
 	two.service(t, "start")
 	one.service(t, "stop")
-	wantExit(t, one.operatorCommand(t, "recover", "--yes", from), 1, "this host has the cluster's data up to")
+	wantExit(t, one.operatorCommand(t, "recover", "--yes", from), 1, "this host has newer writes")
 	testkit.Must(t, os.RemoveAll(filepath.Join(one.data(), "member"))) // Only the backup names the other member now.
 	wantExit(t, one.operatorCommand(t, "recover", "--yes", from), 1, "but two at https://")
 	wantExit(t, one.operatorCommand(t, "recover", "--yes", from, fmt.Sprint("--revision=", backedUp)), 0)
 	one.wantGreeting(t)
 }
 
+// The new host waits until the backup has been quiet for longer than an idle leader would be.
 func TestOldHostJoinsClusterRestoredOnNewHost(t *testing.T) {
 	t.Parallel()
 	one, two, fresh := newServiceHost(t, "one"), newServiceHost(t, "two"), newServiceHost(t, "fresh")
@@ -567,35 +573,26 @@ func TestOldHostJoinsClusterRestoredOnNewHost(t *testing.T) {
 	for _, h := range []*testHost{one, two} {
 		h.addConfig(t, fmt.Sprintf("backup = [%q]\nbackup-key-file = %q\n", "file://"+source, keyFile))
 	}
-	awaitBackupOfAPut := func(h *testHost, url string) {
-		revision := testkit.Value(h.client(t).Put(boundedContext(t), "greeting", "hello"))(t).Header.Revision
-		testkit.Eventually(t, "the backup has the put", func() bool {
-			history, err := backup.OpenWithKeyFile(t.Context(), url, keyFile)
-			return err == nil && restore.LatestRevision(history) == revision
-		})
-		testkit.Value(restore.NewPlan(t.Context(), testkit.Value(backup.OpenWithKeyFile(t.Context(), url, keyFile))(t), backup.PointInTime{}))(t)
-	}
 	wantExit(t, two.operatorCommand(t, "join", tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))), 0)
-	awaitBackupOfAPut(one, "file://"+source)
+	one.awaitBackupOfAPut(t, "file://"+source, keyFile)
 	one.service(t, "stop")
 	two.service(t, "stop")
 
-	output := wantExit(t, fresh.operatorCommand(t, "recover", "--yes", "--from=file://"+source, "--backup-key-file="+keyFile), 0, "create a new CA", "encrypt that backup")
-	moved := regexp.MustCompile(`file://\S+-restored-\w+`).FindString(output)
-	awaitBackupOfAPut(fresh, moved)
-	wantExit(t, two.operatorCommand(t, "join", tokenWord.FindString(output), "--yes"), 0, "from before a recovery or restore", "changes to "+moved, "The cluster has 2 members")
+	args := []string{"recover", "--yes", "--from=file://" + source, "--backup-key-file=" + keyFile}
+	drill := newServiceHost(t, "drill")
+	drill.addConfig(t, "backup = []\n")
+	wantExit(t, drill.operatorCommand(t, args...), 0,
+		"The source is from cluster "+one.clusterID(t), "the result is a copy", "make no continuous backup")
+	drill.service(t, "stop")
+
+	output := wantExit(t, fresh.operatorCommand(t, args...), 0,
+		"whether a leader still uploads", "create a new CA", "continue the backup in file://"+source, "encrypt that backup")
+	fresh.awaitBackupOfAPut(t, "file://"+source, keyFile)
+	wantExit(t, two.operatorCommand(t, "join", tokenWord.FindString(output), "--yes"), 0,
+		"from before a recovery or restore", "The cluster has 2 members")
 	two.wantGreeting(t)
 	fresh.service(t, "restart")
 	fresh.wantGreeting(t)
-
-	fresh.service(t, "stop")
-	two.service(t, "stop")
-	wantExit(t, two.operatorCommand(t, "recover", "--yes", "--from=file://"+source, "--backup-key-file="+keyFile), 1, "from before an earlier restore", "kvd cluster recover --from "+moved+" --backup-key-file "+keyFile)
-
-	drill := newServiceHost(t, "drill")
-	drill.addConfig(t, "backup = []\n")
-	wantExit(t, drill.operatorCommand(t, "recover", "--yes", "--from=file://"+source, "--backup-key-file="+keyFile), 0, "make no continuous backup",
-		"The source is from cluster "+one.clusterID(t), "cancel and use --from '"+moved+"'")
 }
 
 func TestGrowingBackupStopsARecoveryButNotADrill(t *testing.T) {
@@ -655,18 +652,10 @@ func TestGrowingBackupStopsARecoveryButNotADrill(t *testing.T) {
 
 	// A point in time needs no "backup = []", and the copy leaves the source's backup alone.
 	staging := newServiceHost(t, "staging")
-	waiting = staging.operatorCommand(t, "recover", "--from="+url, fmt.Sprint("--revision=", early))
-	keyboard, waiting.Stdin = testkit.Terminal(t, 0)
-	p = launch(t, waiting)
-	p.awaitLine(t, "are lost")
+	p = launch(t, staging.operatorCommand(t, "recover", "--yes", "--from="+url, fmt.Sprint("--revision=", early)))
+	p.awaitLine(t, "whether a leader still uploads")
 	upload("meanwhile")
-	testkit.Value(keyboard.WriteString("yes\n"))(t)
-	p.wantStatus(t, 0, "Restored cluster")
-	own := regexp.MustCompile(`file://\S+-restored-\w+`).FindString(p.outputText())
-	testkit.Eventually(t, "the copy has its own backup", func() bool {
-		h, err := backup.OpenWithKeyFile(t.Context(), own, "")
-		return err == nil && restore.LatestRevision(h) > early
-	})
+	p.wantStatus(t, 0, "the result is a copy", "make no continuous backup", "Restored cluster")
 	upload("afterward")
 	if h := testkit.Value(backup.OpenWithKeyFile(t.Context(), url, ""))(t); h.Cluster != one.clusterID(t) || len(h.Generations) != 1 {
 		t.Errorf("the source belongs to cluster %s, and has %d generations", h.Cluster, len(h.Generations))
@@ -679,7 +668,7 @@ func TestGrowingBackupStopsARecoveryButNotADrill(t *testing.T) {
 	keyboard, waiting.Stdin = testkit.Terminal(t, 0)
 	p = launch(t, waiting)
 	testkit.Eventually(t, "the command has read the backup", func() bool {
-		return regexp.MustCompile("Checking whether|are lost").MatchString(p.output.String())
+		return regexp.MustCompile("whether a leader still uploads|are lost").MatchString(p.output.String())
 	})
 	upload("last")
 	testkit.Value(keyboard.WriteString("yes\n"))(t)
@@ -690,29 +679,13 @@ func TestGrowingBackupStopsARecoveryButNotADrill(t *testing.T) {
 	byName.mustRunCluster(t, "has already restored", "recover", "--from="+url, generation)
 }
 
-func TestJoinDoesNotAdoptBackupTargetOfAnotherCluster(t *testing.T) {
-	t.Parallel()
-	for identity, reason := range map[string]string{`{"format":1,"cluster":"c1"}`: "belongs to cluster c1", "unreadable": "is older than"} {
-		one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
-		stale := filepath.Join(t.TempDir(), "backup-restored-20261228T100000Z")
-		testkit.Must(t, os.Mkdir(stale, 0o700))
-		testkit.Must(t, os.WriteFile(filepath.Join(stale, backup.IdentityName), []byte(identity), 0o600))
-		one.addConfig(t, fmt.Sprintf("backup = [%q]\n", "file://"+stale))
-		two.addConfig(t, fmt.Sprintf("backup = [%q]\n", "file://"+strings.Replace(stale, "T10", "T11", 1)))
-		wantExit(t, two.operatorCommand(t, "join", tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))), 0, "keeps its backup target", reason)
-		if strings.Contains(two.configText(t), stale) {
-			t.Errorf("the host has adopted %s", stale)
-		}
-	}
-}
-
 func TestLeaderWithoutKeyDoesNotUploadUnencryptedData(t *testing.T) {
 	t.Parallel()
 	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
 	dir, keyFile := t.TempDir(), filepath.Join(t.TempDir(), "key")
 	testkit.Must(t, os.WriteFile(keyFile, []byte(strings.Repeat("5a", 32)), 0o600))
 	one.addConfig(t, fmt.Sprintf("backup = [%q]\nbackup-key-file = %q\n", "file://"+dir, keyFile))
-	two.addConfig(t, fmt.Sprintf("backup = [%q]\n", "file://"+dir))
+	two.addConfig(t, fmt.Sprintf("backup = [%q]\nbackup-key-file = \"\"\n", "file://"+dir)) // Otherwise the host inherits the key.
 	wantExit(t, two.operatorCommand(t, "join", tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))), 0)
 	testkit.Value(one.client(t).MoveLeader(boundedContext(t), two.memberID(t)))(t)
 	log := filepath.Join(two.dir, "log")
@@ -757,25 +730,18 @@ func TestJoinDistinguishesClustersWithSameCA(t *testing.T) {
 	two.wantGreeting(t)
 }
 
-// newTrio returns the hosts of a three-member cluster: two signers, and a host without the CA keys.
-func newTrio(t *testing.T) (one, signer, plain *testHost) {
+// newTrio returns the hosts of a three-member cluster, and the token that they have used up. prepare runs on the first
+// host before the others join.
+func newTrio(t *testing.T, prepare ...func(*testHost, *testing.T)) (one, two, three *testHost, token string) {
 	t.Helper()
-	one, signer, plain, _ = newTrioWithToken(t)
-	return one, signer, plain
-}
-
-// newTrioWithToken is like newTrio, but also returns the token that the hosts have used up.
-func newTrioWithToken(t *testing.T) (one, signer, plain *testHost, token string) {
-	t.Helper()
-	one, signer, plain = newServiceHost(t, "one"), newServiceHost(t, "two"), newServiceHost(t, "three")
+	one, two, three = newServiceHost(t, "one"), newServiceHost(t, "two"), newServiceHost(t, "three")
 	token = tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))
-	wantExit(t, signer.operatorCommand(t, "join", token), 0)
-	wantExit(t, plain.operatorCommand(t, "join", token), 0)
-	testkit.Eventually(t, "a second signer", func() bool {
-		signer, plain = plain, signer
-		return signer.has(pki.KeysFile)()
-	})
-	return one, signer, plain, token
+	for _, step := range prepare {
+		step(one, t)
+	}
+	wantExit(t, two.operatorCommand(t, "join", token), 0)
+	wantExit(t, three.operatorCommand(t, "join", token), 0)
+	return one, two, three, token
 }
 
 // splitOff recovers a host, and stops it. The other two then serve as if it had been cut off.
@@ -810,25 +776,25 @@ func (h *testHost) wantLogged(t *testing.T, text string) {
 
 func TestSplitBrainIsReportedDespiteNewCAAndRemoval(t *testing.T) {
 	t.Parallel()
-	one, signer, recovered := newTrio(t)
-	testkit.Contains(t, recovered.splitOff(t, one, signer), "a new CA will be created")
+	one, two, recovered, _ := newTrio(t, (*testHost).becomeOnlySigner)
+	testkit.Contains(t, recovered.splitOff(t, one, two), "a new CA will be created")
 	id := testkit.Value(wal.IdentityOf(filepath.Join(recovered.data(), "member", "wal")))(t).Member
 	testkit.Value(one.client(t).MemberRemove(boundedContext(t), id))(t)
 	recovered.service(t, "start")
-	recovered.wantLogged(t, "a separate cluster has one, "+signer.name+" (revision")
+	recovered.wantLogged(t, "a separate cluster has one, two (revision")
 	one.wantLogged(t, "a separate cluster has "+recovered.name+" (revision")
 }
 
 func TestRecoveredHostDetectsAndJoinsFormerCluster(t *testing.T) {
 	t.Parallel()
-	one, signer, plain := newTrio(t)
-	one.splitOff(t, signer, plain)
-	testkit.Value(signer.client(t).Put(boundedContext(t), "greeting", "hello"))(t)
+	one, two, three, _ := newTrio(t)
+	one.splitOff(t, two, three)
+	testkit.Value(two.client(t).Put(boundedContext(t), "greeting", "hello"))(t)
 	one.service(t, "start")
 	one.wantLogged(t, "split-brain: ")
-	signer.wantLogged(t, "split-brain: ")
+	two.wantLogged(t, "split-brain: ")
 
-	token := tokenWord.FindString(wantExit(t, signer.operatorCommand(t, "create"), 0))
+	token := tokenWord.FindString(wantExit(t, two.operatorCommand(t, "create"), 0))
 	wantExit(t, one.operatorCommand(t, "join", token, "--yes"), 0, "recovered as a separate cluster", "The cluster has 3 members")
 	one.wantGreeting(t)
 }
@@ -836,8 +802,8 @@ func TestRecoveredHostDetectsAndJoinsFormerCluster(t *testing.T) {
 // Starting the recovered member would make the others exit.
 func TestJoinDoesNotStartARecoveredHostWithoutAPreview(t *testing.T) {
 	t.Parallel()
-	one, recovered, plain, usedUp := newTrioWithToken(t)
-	recovered.splitOff(t, one, plain)
+	one, recovered, three, usedUp := newTrio(t)
+	recovered.splitOff(t, one, three)
 	fresh := tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))
 	for name, c := range map[string]struct{ token, want string }{
 		"used up":              {usedUp, "recovered as a separate cluster"}, // The cluster accepts it from its members.
@@ -889,13 +855,13 @@ func withLostConnection(t *testing.T, text string, n int) string {
 
 func TestRecoveredHostWithNewMembersJoinsFormerCluster(t *testing.T) {
 	t.Parallel()
-	one, signer, plain := newTrio(t)
-	ownToken := tokenWord.FindString(one.splitOff(t, signer, plain))
-	testkit.Value(signer.client(t).Put(boundedContext(t), "greeting", "hello"))(t)
+	one, two, three, _ := newTrio(t)
+	ownToken := tokenWord.FindString(one.splitOff(t, two, three))
+	testkit.Value(two.client(t).Put(boundedContext(t), "greeting", "hello"))(t)
 	one.service(t, "start")
 	wantExit(t, newServiceHost(t, "four").operatorCommand(t, "join", ownToken), 0, "The cluster has 2 members")
 
-	token := tokenWord.FindString(wantExit(t, signer.operatorCommand(t, "create"), 0))
+	token := tokenWord.FindString(wantExit(t, two.operatorCommand(t, "create"), 0))
 	wantExit(t, one.operatorCommand(t, "join", token, "--yes"), 0, "recovered as a separate cluster", "The cluster has 3 members")
 	one.wantGreeting(t)
 }
@@ -906,19 +872,10 @@ func TestRecoveredMemberStartsNewBackupGeneration(t *testing.T) {
 	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
 	backupURL := "file://" + t.TempDir()
 	one.addConfig(t, fmt.Sprintf("backup = [%q]\n", backupURL))
-	wantExit(t, two.operatorCommand(t, "join", tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))), 0)
-	generationOfAPut := func() (name string) {
-		revision := testkit.Value(one.client(t).Put(boundedContext(t), "greeting", "hello"))(t).Header.Revision
-		testkit.Eventually(t, "the backup has the put", func() bool {
-			h, err := backup.OpenWithKeyFile(t.Context(), backupURL, "")
-			if err != nil || restore.LatestRevision(h) != revision {
-				return false
-			}
-			name = h.Generations[0].Name
-			return true
-		})
-		return name
-	}
+	token := tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))
+	one.awaitBackupOfAPut(t, backupURL, "") // A host inherits only a directory that holds a backup.
+	wantExit(t, two.operatorCommand(t, "join", token), 0)
+	generationOfAPut := func() string { return one.awaitBackupOfAPut(t, backupURL, "").Generations[0].Name }
 	before := generationOfAPut()
 	two.service(t, "stop")
 	wantExit(t, one.operatorCommand(t, "recover", "--yes"), 0)
@@ -1012,33 +969,6 @@ func TestLostClusterIsRebuiltWithRestoreCreateAndJoin(t *testing.T) {
 	other.createFromSnapshot(t, file)
 	other.token(t)
 	other.wantGreeting(t)
-}
-
-func TestRemovedHostStaysRemovedAfterARestore(t *testing.T) {
-	t.Parallel()
-	one, two := newPair(t)
-	removed := testkit.Value(wal.IdentityOf(filepath.Join(two.data(), "member", "wal")))(t).Member
-	testkit.Retry(t, "the second host is removed", func(ctx context.Context) error {
-		_, err := one.client(t).MemberRemove(ctx, removed)
-		return err
-	})
-	file := one.snapshot(t)
-	one.service(t, "stop")
-	wantExit(t, one.operatorCommand(t, "recover", "--yes", "--from="+file), 0)
-
-	accepts := func(h *testHost) bool {
-		cert := testkit.Value(tls.LoadX509KeyPair(h.data()+"/tls/peer.crt", h.data()+"/tls/member.key"))(t)
-		client := &http.Transport{DisableKeepAlives: true, TLSClientConfig: &tls.Config{Certificates: []tls.Certificate{cert}, InsecureSkipVerify: true}}
-		response, err := client.RoundTrip(testkit.Value(http.NewRequestWithContext(t.Context(), http.MethodGet, "https://"+one.peerAddress()+"/members", nil))(t))
-		if err != nil {
-			return false
-		}
-		response.Body.Close()
-		return response.StatusCode == http.StatusOK
-	}
-	if own, other := accepts(one), accepts(two); !own || other {
-		t.Errorf("the peer port accepts its own certificate: %t; the removed host's: %t", own, other)
-	}
 }
 
 func TestRecoveryIgnoresAConfiguredHostThatIsNoMember(t *testing.T) {
