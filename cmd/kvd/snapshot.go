@@ -115,7 +115,8 @@ has been recovered or restored since the snapshot was saved; "kvd cluster recove
 --bump-revision=0 to keep the revision.
 
 If a restored member has the peer URL of one of the snapshot's members, the new cluster
-replaces the old one: it rejects the other old members, and continues its backup.
+replaces the old one: it rejects the other old members, and continues its backup. For
+that, the command must be able to read the backup target in the host's configuration.
 
 The snapshot is verified before anything is written, and the new files are renamed
 into place only when they are completely on disk. The data directory must be empty
@@ -202,7 +203,8 @@ func (f *restoreFlags) restore(
 	}
 	if !t.isEtcdutl {
 		r.FromClock = len(r.Member.Cluster) == 1 && r.Bump > 0 && !f.given("bump-revision")
-		r.Succession = provision.ManualSuccession(ctx, c, r.Member.Cluster, clusters...)
+		warn := func(text string) { fmt.Fprintf(t.errs, "Warning: %s.\n", text) }
+		r.Succession = provision.ManualSuccession(ctx, c, r.Member.Cluster, warn, clusters...)
 	}
 	return r.Run(ctx, o)
 }
@@ -266,8 +268,9 @@ func reportRestored(t *tool, r *offline.Restore, outcome offline.Outcome, same s
 	}
 	// Members are restored separately, so neither a clock nor a host's old data may change the default.
 	if t.terminal && r.Bump == bootstrap.DefaultBump && !r.FromClock {
-		fmt.Fprintf(t.errs, "If the cluster has been recovered or restored since this data was saved, open watches will miss events. "+
-			"In that case, restore all members with --bump-revision=%d.\n", bootstrap.NextRevision(outcome.From, t.now())-outcome.From)
+		fmt.Fprintf(t.errs, "If the cluster has been recovered or restored since this data was saved, revisions go back. "+
+			"In that case, restore all members with one value, such as --bump-revision=%d.\n",
+			bootstrap.NextRevision(outcome.From, t.now())-outcome.From)
 	}
 	if r.Member.WALDir != "" {
 		fmt.Fprintf(t.errs, "Its WAL is in %s (wal-dir).\n", r.Member.WALDir)

@@ -32,8 +32,7 @@ type cluster struct {
 
 	autopilot  Autopilot
 	unwritable func(context.Context) []member.ID // see Dependencies.Unwritable
-
-	dismissFormer func(member.ID) bool // see Dependencies.DismissFormer
+	dismissal  func(member.ID) func()            // see Dependencies.Dismissal
 }
 
 func (cl *cluster) register(d *dispatcher) {
@@ -99,9 +98,20 @@ func (cl *cluster) add(ctx context.Context, m member.Member) (_ any, err error) 
 	}, nil
 }
 
+func (cl *cluster) dismissalOf(id member.ID) func() {
+	if cl.dismissal == nil {
+		return nil
+	}
+	return cl.dismissal(id)
+}
+
 func (cl *cluster) memberRemove(ctx context.Context, r *pb.MemberRemoveRequest, _ []byte) (any, error) {
 	id := member.ID(r.ID)
-	if cl.dismissFormer != nil && cl.dismissFormer(id) {
+	if dismiss := cl.dismissalOf(id); dismiss != nil {
+		if err := confirmCaller(ctx); err != nil {
+			return nil, err
+		}
+		dismiss()
 		v := cl.member.View()
 		return &pb.MemberRemoveResponse{Header: cl.clusterHeader(v), Members: memberMessages(v.Members.Members())}, nil
 	}

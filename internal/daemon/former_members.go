@@ -125,16 +125,22 @@ func (f *formerMembers) noteUntrusted(url string) {
 	}
 }
 
-// dismiss gives up the writes of a former member, and reports whether it had any.
-func (f *formerMembers) dismiss(id member.ID) bool {
-	return f.change(func(r *bootstrap.Recovery) bool {
-		at := slices.IndexFunc(r.Former, func(m bootstrap.FormerMember) bool { return m.ID == id && m.Newer != peer.Extent{} })
-		if at >= 0 {
-			r.Former[at].Kept = r.Former[at].Newer
-			r.Former[at].Newer = peer.Extent{}
-		}
-		return at >= 0
-	})
+// dismissal implements api.Dependencies.Dismissal.
+func (f *formerMembers) dismissal(id member.ID) func() {
+	hasWrites := func(m bootstrap.FormerMember) bool { return m.ID == id && m.Newer != peer.Extent{} }
+	if !slices.ContainsFunc(f.record.Load().Former, hasWrites) {
+		return nil
+	}
+	return func() {
+		f.change(func(r *bootstrap.Recovery) bool {
+			at := slices.IndexFunc(r.Former, hasWrites)
+			if at >= 0 {
+				r.Former[at].Kept = r.Former[at].Newer
+				r.Former[at].Newer = peer.Extent{}
+			}
+			return at >= 0
+		})
+	}
 }
 
 // symptoms reports the former members that have writes which this cluster lacks.

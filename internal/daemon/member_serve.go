@@ -76,7 +76,7 @@ func (m *memberRole) connect() (err error) {
 			return m.maintenance.RaiseVersion(ctx, dryRun) // The manager is created below.
 		},
 		RestoreVersion: func(ctx context.Context) error { return m.maintenance.RestoreVersion(ctx) },
-		DismissFormer:  func(id member.ID) bool { return m.splitBrain.former.dismiss(id) },
+		Dismissal:      func(id member.ID) func() { return m.splitBrain.former.dismissal(id) },
 	})
 	m.cluster.pilot.Changer = m.api.Membership()
 	forCA := caCluster{m.api.Membership(), m.cluster.surveyor, m.replica, m.api, m.config, m.opened.Origin}

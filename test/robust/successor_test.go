@@ -399,6 +399,34 @@ func TestARestoreStopsForNewerWritesAndExpires(t *testing.T) {
 	}
 }
 
+func TestARepeatedRestoreKeepsTheWritesOfASuccessorWithoutABackup(t *testing.T) {
+	t.Parallel()
+	target := "file://" + t.TempDir()
+	setting := fmt.Sprintf("backup = [%q]", target)
+	hosts := newStaticHosts(t, nil, []string{"one", "two"}, setting)
+	one, two := hosts[0], hosts[1]
+	startHosts(hosts...)
+	waitBackup(t, nil, target, one.putKey("early"))
+	killHosts(hosts...)
+	for _, h := range hosts {
+		h.loseMember()
+		testkit.Must(t, os.WriteFile(h.ConfigFile, []byte(strings.Replace(testkit.Read(t, h.ConfigFile), setting, "", 1)), 0o600))
+	}
+	one.KvdCluster("recover", "--from="+target)
+	startHosts(one)
+	two.rejoinStatic(one)
+	one.awaitStatus("2 of 2 voters")
+	one.putKey("late")
+	killHosts(hosts...)
+	for _, h := range hosts {
+		said, err := h.TryKvdCluster("recover", "--from="+target)
+		if err == nil {
+			t.Fatalf("the restore has not stopped on %s:\n%s", h.Name, said)
+		}
+		testkit.Contains(t, said, "nothing was changed", "has not continued the backup", "--replace=")
+	}
+}
+
 // The previous release begins the backup.
 func TestRepeatedRestoresKeepTheBackupAndReuseNoRevision(t *testing.T) {
 	t.Parallel()

@@ -114,15 +114,15 @@ func (d *destination) succeeds(cluster string) bool {
 // checkOwner returns an error unless this cluster may write to a target. hostID is the result of hostIDOf.
 func (d *destination) checkOwner(id backup.Identity, hostID string) error {
 	switch {
-	case d.succeeds(id.Cluster):
-	case id.Cluster != d.cluster:
+	case d.succeeds(id.Cluster) && !d.options.ManuallyRestored:
+	case id.Cluster != d.cluster && !d.succeeds(id.Cluster):
 		return foreignTargetError{fmt.Errorf("%s holds the backups of cluster %s, but this is cluster %s, which has not replaced it; "+
 			"a new cluster or a copy needs its own prefix: "+
 			"set backup to another location, such as %s, and restart the members one at a time",
 			d.name, id.Cluster, d.cluster, target.SiblingURL(d.url))}
 	case hostID != "" && id.HostID != "" && id.HostID != hostID:
-		return foreignTargetError{fmt.Errorf("%s holds the backups of another machine's cluster, "+
-			"which has the same ID as this one (%s) because each has a single member on localhost; "+
+		return foreignTargetError{fmt.Errorf("%s holds the backups of another machine's cluster (%s), "+
+			"which has a single member on localhost like this one; "+
 			"every cluster needs its own prefix, even if a new machine has taken over the disk: "+
 			"set backup to another location, such as %s, and restart the member",
 			d.name, id.Cluster, target.SiblingURL(d.url))}

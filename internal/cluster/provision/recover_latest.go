@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"time"
 
@@ -129,12 +130,28 @@ func (r *restoration) hasNewerWAL(l localState) bool {
 	return found
 }
 
+// hasSuccessorsData reports whether this host has intact data of a cluster that has followed the source's last
+// writer, and that the operator has not given up.
+func (r *restoration) hasSuccessorsData(l localState) bool {
+	if l.cluster == 0 || l.cluster == r.fetched.Cluster || l.cluster == r.source.Replace || l.damage != nil || l.isPending {
+		return false
+	}
+	record, _ := r.data.layout.Paths().ReadRecovery() // Only the host that was restored has one.
+	isRemoved := func(m member.Member) bool { return slices.Contains(l.removed, m.ID) }
+	return record.Restored && record.Kept.Cluster == r.fetched.Cluster || slices.ContainsFunc(r.contents.Members, isRemoved)
+}
+
 // checkNothingNewer returns an error if the backup's cluster has lost quorum, and there is newer data
 // than the backup: on this host, on a running member, or in another backup target of this host.
 func (r *restoration) checkNothingNewer(f recoveryFacts) error {
 	latest := r.fetched.LatestRevision
 	if f.removesOthers() || latest == 0 {
 		return nil
+	}
+	if r.hasSuccessorsData(f.local) {
+		return fmt.Errorf(`nothing was changed: this host's cluster was restored from the backup's cluster, but has not `+
+			`continued the backup; to keep its writes, run "kvd cluster recover" without --from; to discard them, add --replace=%s`,
+			f.local.cluster)
 	}
 	if newer := f.newerData; newer.host != "" {
 		return fmt.Errorf(`nothing was changed: the backup ends at revision %d, but %s has newer writes; `+

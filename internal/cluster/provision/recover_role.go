@@ -3,9 +3,13 @@ package provision
 import (
 	"cmp"
 	"context"
+	"errors"
+	"fmt"
 	"slices"
 	"strings"
 
+	"kvd/internal/backup"
+	"kvd/internal/backup/target"
 	"kvd/internal/base/pemfile"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
@@ -125,11 +129,11 @@ func newRestoreRecord(source offline.Contents, cluster member.ClusterID) *bootst
 
 // ManualSuccession implements offline.Restore.Succession for a restore that the operator runs on each host. c is the
 // configuration that uses the data directory, or nil. clusters identifies a continuous backup: its newest writer, and then
-// its owner.
+// its owner. warn is called for a configured target that cannot be read.
 //
 // The restored members do not look for the earlier ones. They have their addresses, so the earlier members find them.
 func ManualSuccession(
-	ctx context.Context, c *config.Config, seeds []bootstrap.Seed, clusters ...string,
+	ctx context.Context, c *config.Config, seeds []bootstrap.Seed, warn func(string), clusters ...string,
 ) func(offline.Contents) bootstrap.Succession {
 	if c != nil && len(seeds) == 1 { // A single member will run with this host's configuration, whatever the flags say.
 		seeds = append(slices.Clone(seeds), bootstrap.Seed{Name: c.Member.Name, PeerURLs: config.URLStrings(c.Advertise.Peer)})
@@ -156,6 +160,7 @@ func ManualSuccession(
 		}
 		s.Predecessors = append(slices.Clone(source.Predecessors), source.LikelyCluster())
 		s.Recovery = newRestoreRecord(source, 0)
+		s.Recovery.Manual = true
 		for _, text := range clusters {
 			s.Predecessors = append(s.Predecessors, parseClusterID(text))
 		}
@@ -163,6 +168,10 @@ func ManualSuccession(
 			for _, url := range c.Backup.Targets {
 				b := readBackupEnd(ctx, url, c.Backup.KeyFile)
 				s.Predecessors = append(s.Predecessors, b.owner, b.cluster)
+				if b.err != nil && !errors.Is(b.err, backup.ErrNoBackup) && len(clusters) == 0 {
+					warn(fmt.Sprintf("the backup target %s cannot be read (%v), so it may reject the restored cluster; in that case, "+
+						"choose a new target, or restore again with the service's credentials", target.DisplayURL(url), b.err))
+				}
 			}
 		}
 		return s

@@ -128,7 +128,6 @@ func (m *Member) recordRecovery(stored *member.Members, former []member.ID) erro
 		if !slices.Contains(former, other.ID) { // The members of an earlier recovery may still return.
 			other.Kept = cmp.Or(other.Kept, earlier.Kept)
 			r.Former = append(r.Former, other)
-			r.Time = earlier.Time
 		}
 	}
 	for _, id := range former {

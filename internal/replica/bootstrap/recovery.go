@@ -24,11 +24,13 @@ const (
 // the member keeps looking for them.
 type Recovery struct {
 	Former []FormerMember `json:"former-members"`
-	Time   time.Time      `json:"time,omitzero"` // when the first of them was removed; a stored record may lack it
+	Time   time.Time      `json:"time,omitzero"` // when the last of them was removed; a stored record may lack it
 	// Kept is the data with which this member's cluster began, before its revision was raised.
 	Kept peer.Extent `json:"kept,omitzero"`
 	// Restored is true if the former members belong to another cluster.
 	Restored bool `json:"restored,omitempty"`
+	// Manual is true after a restore that has not checked whether the source's cluster still writes to its backup.
+	Manual bool `json:"manual,omitempty"`
 	// With the built-in CA, these are the member's peer certificate chain and its trusted CAs at the
 	// time of the recovery. The former members accept no certificate from a new CA.
 	Certificate [][]byte `json:"certificate,omitempty"`

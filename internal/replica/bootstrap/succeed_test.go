@@ -83,6 +83,17 @@ func TestRecoveryRaisesTheRevisionInPlace(t *testing.T) {
 	wantRaised(t, o, began)
 }
 
+// The members that have joined since the earlier recovery may have had quorum during this one.
+func TestRecoveryDoesNotTakeTheTimeOfAnEarlierOne(t *testing.T) {
+	o, began := strandedMember(t), time.Now()
+	earlier := Recovery{Former: []FormerMember{{Member: member.Member{ID: 0x99}}}, Time: began.Add(-time.Hour)}
+	testkit.Must(t, errors.Join(o.Paths().WriteRecovery(earlier), o.Paths().RequestForce()))
+	testkit.Value(Open(t.Context(), o))(t).Close()
+	if r := testkit.Value(o.Paths().ReadRecovery())(t); r.Time.Before(began) || len(r.Former) != 3 {
+		t.Errorf("the record is %+v", r)
+	}
+}
+
 func TestInterruptedRecoveryIsCompletedAfterItsRequestHasExpired(t *testing.T) {
 	o, began := strandedMember(t), time.Now()
 	testkit.Must(t, o.Paths().RequestForce())

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net"
 	"net/http"
+	"slices"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -87,21 +88,26 @@ func (i *identity) removed(id member.ID) bool {
 	return v != nil && v.Removed(id)
 }
 
-// replaces reports whether this member's cluster is the restored successor of a member of another cluster.
+// replaces reports whether this member's cluster is the restored successor of a member of another cluster. A cluster
+// of several members replaces nothing until it has had a leader, because one host may have been restored by mistake.
 func (i *identity) replaces(cluster member.ClusterID, id member.ID) bool {
 	v := i.view.Load()
 	if v == nil || cluster == i.cluster {
+		return false
+	}
+	if all := v.Members(); len(all) > 1 && !slices.ContainsFunc(all, member.Member.HasRun) {
 		return false
 	}
 	// A snapshot does not name its cluster, so the recorded ID may be wrong.
 	return v.Succeeds(cluster) || len(v.Predecessors()) > 0 && v.Removed(id)
 }
 
-// isFromPredecessor reports whether a request comes from a member that this member's cluster replaces.
-func (i *identity) isFromPredecessor(r *http.Request) bool {
+// mayReportReplacement reports whether a request comes from a member that this member's cluster replaces, and that
+// can tell whether its own cluster still works. Any other member would exit even if the restore was a mistake.
+func (i *identity) mayReportReplacement(r *http.Request) bool {
 	cluster, _ := member.ParseID(r.Header.Get(headerCluster)) // 0 on error, which matches no cluster
 	from, _ := member.ParseID(r.Header.Get(headerFrom))
-	return i.replaces(member.ClusterID(cluster), from)
+	return r.Header.Get(headerDisputes) != "" && i.replaces(member.ClusterID(cluster), from)
 }
 
 // Reasons why a message is not delivered to raft.
@@ -143,6 +149,7 @@ func (i *identity) setOwnHeaders(h http.Header) {
 	h.Set(headerMinVersion, minClusterVersion)
 	h.Set(headerCluster, i.cluster.String())
 	h.Set(headerInstance, strconv.FormatUint(uint64(i.instance), 16))
+	h.Set(headerDisputes, "true")
 	i.setHistory(h)
 	if i.urls != "" {
 		h.Set(headerURLs, i.urls)
@@ -193,9 +200,10 @@ const (
 	headerHistory     = "X-Kvd-History"
 	headerToken       = "X-Kvd-Token-Digest"
 	headerMaxLearners = "X-Kvd-Max-Learners"
-	headerUnverified  = "X-Kvd-Unverified-Copy" // in the response to a hash request
-	historyFormat     = "%d:%d,%d:%d"           // index:revision after bootstrap, then index:revision of the last applied entry
-	historyQuery      = "history"               // query parameter of /members; without it, the response is the same as etcd's
+	headerDisputes    = "X-Kvd-Disputes-Removal" // the sender remembers when it has had quorum
+	headerUnverified  = "X-Kvd-Unverified-Copy"  // in the response to a hash request
+	historyFormat     = "%d:%d,%d:%d"            // index:revision after bootstrap, then index:revision of the last applied entry
+	historyQuery      = "history"                // query parameter of /members; without it, the response is the same as etcd's
 )
 
 // ErrHistory means that the other member has the same cluster ID, but its data has diverged.

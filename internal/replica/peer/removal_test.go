@@ -42,24 +42,35 @@ func TestExtentExceedsWhatWasKeptOnlyWithNewerWrites(t *testing.T) {
 
 func TestOnlyASuccessorReportsRemovalsToAnotherCluster(t *testing.T) {
 	const removed, unknown = 0xb, 0xc
+	awaiting := []member.Member{{ID: 0xa, PeerURLs: []string{"http://a:1"}}, {ID: 0xd, PeerURLs: []string{"http://d:1"}}}
+	working := []member.Member{awaiting[0], {ID: 0xd, PeerURLs: []string{"http://d:1"}, ClientURLs: []string{"http://d:2"}}}
 	for _, c := range []struct {
 		predecessors []member.ClusterID
+		members      []member.Member
 		from         member.ID
+		disputes     string
 		want         int
 	}{
-		{[]member.ClusterID{0x77}, unknown, http.StatusGone},
-		{[]member.ClusterID{0x66}, removed, http.StatusGone},
-		{[]member.ClusterID{0x66}, unknown, http.StatusPreconditionFailed},
-		{nil, removed, http.StatusPreconditionFailed},
+		{[]member.ClusterID{0x77}, awaiting[:1], unknown, "true", http.StatusGone},
+		{[]member.ClusterID{0x77}, working, unknown, "true", http.StatusGone},
+		{[]member.ClusterID{0x66}, working, removed, "true", http.StatusGone},
+		{[]member.ClusterID{0x77}, awaiting, unknown, "true", http.StatusPreconditionFailed},
+		{[]member.ClusterID{0x77}, working, unknown, "", http.StatusPreconditionFailed}, // as from etcd
+		{[]member.ClusterID{0x66}, working, unknown, "true", http.StatusPreconditionFailed},
+		{nil, working, removed, "true", http.StatusPreconditionFailed},
 	} {
 		database, rows := memstore.New(), &store.Batch{}
 		member.WritePredecessors(c.predecessors, rows)
 		testkit.Must(t, database.Commit(store.ConsistentIndex{Index: 1, Term: 1}, rows))
 		members := testkit.Value(member.Load(testkit.Value(database.Read())(t)))(t)
 		members.Apply(member.Change{Type: raftpb.ConfChangeRemoveNode, ID: removed}, &store.Batch{})
+		for _, m := range c.members {
+			members.Apply(member.Change{Type: raftpb.ConfChangeAddNode, ID: m.ID, Member: m}, &store.Batch{})
+		}
 		a := newMember(t, 0xa)
-		a.Follow(members.View())
-		header := with(peerHeaders(c.from), headerCluster, "77")
+		view := members.View()
+		a.self.view.Store(&view)
+		header := with(with(peerHeaders(c.from), headerCluster, "77"), headerDisputes, c.disputes)
 		if got, _, _ := request(t, http.MethodGet, a.url+"/raft/stream/message/"+c.from.String(), header, nil); got != c.want {
 			t.Errorf("%+v: got status %d", c, got)
 		}

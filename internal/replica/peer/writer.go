@@ -27,7 +27,7 @@ func (t *Transport) serveStream(w http.ResponseWriter, r *http.Request) {
 	}
 	w.Header()[headerVersion] = []string{member.EtcdVersion}
 	t.self.setClusterHeader(w)
-	if t.self.isFromPredecessor(r) {
+	if t.self.mayReportReplacement(r) {
 		t.rejectRemoved(w, requester(r))
 		return
 	}

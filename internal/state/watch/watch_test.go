@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 	"testing"
@@ -34,6 +35,22 @@ func TestWatchCreatedThenEventsInOrder(t *testing.T) {
 	}
 	if events[2].Kv.ModRevision != 6 || events[2].Kv.Value != nil {
 		t.Errorf("a deletion shows %v, want key and revision", events[2].Kv)
+	}
+}
+
+func TestWatchFromTheRevisionOfAnAbandonedRecoveryIsCompacted(t *testing.T) {
+	k := newKeyspace(t, Options{})
+	k.run()
+	k.put("k", "")
+	k.settle()
+	s := k.hub.NewSink()
+	for _, from := range []int64{1_000_000, math.MaxInt64} { // These wait, as with etcd.
+		k.expect(s, Created, k.watch(s, Spec{Span: prefix("k"), From: from}))
+	}
+	w := k.watch(s, Spec{Span: prefix("k"), From: 3_000_000_000_000})
+	k.expect(s, Created, w)
+	if m := k.expect(s, Cancelled, w); m.Compacted != 2 {
+		t.Errorf("canceled by the compaction at %d, want 2", m.Compacted)
 	}
 }
 

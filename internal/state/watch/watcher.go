@@ -94,7 +94,21 @@ func (h *Hub) Watch(spec Spec, sink *Sink, tag any) (*Watcher, error) {
 	} else {
 		h.addUnsynced(w)
 	}
+	if isFromAnotherHistory(spec.From, view.Revision()) {
+		h.stopWatcher(w, stateFailed)
+		sink.pushReply(&Message{Kind: Cancelled, Watcher: w, Compacted: view.Revision()})
+	}
 	return w, nil
+}
+
+// isFromAnotherHistory reports whether a client has seen a start revision in a cluster that a recovery or a restore had
+// moved ahead of this one. etcd would wait for that revision, and the client would miss every event until then.
+func isFromAnotherHistory(start, current int64) bool {
+	const (
+		minJump = 500_000_000         // half of what a restore adds by default
+		never   = 100_000_000_000_000 // No cluster gets there, so the client wants no events.
+	)
+	return start-current >= minJump && start < never
 }
 
 // Span returns the keys that the watcher watches.
