@@ -6,8 +6,6 @@ import (
 	"strings"
 	"time"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
 	"kvd/internal/sim/plan"
 )
 
@@ -96,7 +94,7 @@ func (o *operator) checkVerdict(h *host) {
 // takes the restart lock, so the command runs only while the operator is idle, and new steps wait for it.
 func (o *operator) denialDespiteHealth(h *host) string {
 	isQuiet := func() bool { return o.tasks == 0 && o.commands == 0 && o.now()-o.lastChange >= verdictInterval }
-	if !isQuiet() || !o.reportsHealthy(h) || !isQuiet() {
+	if !isQuiet() || !isHealthy(o.statusOn(h)) || !isQuiet() {
 		return ""
 	}
 	o.isAskingToStop = true
@@ -114,9 +112,11 @@ func (o *operator) denialDespiteHealth(h *host) string {
 	return result.output
 }
 
-func (o *operator) reportsHealthy(h *host) bool {
-	return strings.Contains(h.run(commandTimeout, "kvctl status"+o.loginFlag()).output, "  healthy: ")
+func (o *operator) statusOn(h *host) string {
+	return h.run(commandTimeout, "kvctl status"+o.loginFlag()).output
 }
+
+func isHealthy(status string) bool { return strings.Contains(status, "  healthy: ") }
 
 // awaitVerdictCheck returns when denialDespiteHealth holds no restart lock.
 func (o *operator) awaitVerdictCheck() {
@@ -124,7 +124,7 @@ func (o *operator) awaitVerdictCheck() {
 }
 
 // checkReturnedMembers is called when a history has accepted a write. Members that were down during
-// a recovery must not resume the old history if they can reach the new one.
+// a recovery or a restore must not resume the old history if they can reach the new one.
 func (w *world) checkReturnedMembers(old *history) {
 	recovered := old.successor
 	if recovered == nil || recovered.survivor == nil {
@@ -137,7 +137,7 @@ func (w *world) checkReturnedMembers(old *history) {
 	for _, h := range old.serving() {
 		startedLater := h.service.startedAt > survivor.service.startedAt+5*time.Second
 		wasInReach := w.canCommunicate(h, survivor) && !w.wasCutSince(h.service.startedAt)
-		if !startedLater || !wasInReach {
+		if !startedLater || !wasInReach || recovered.mayHaveHadQuorum(h) {
 			return
 		}
 	}
@@ -148,12 +148,9 @@ func (w *world) checkReturnedMembers(old *history) {
 // whyUnawareOf returns the known reason why returned members have not yet heard of a recovery, or "".
 func (h *history) whyUnawareOf(survivor *host) string {
 	const contactTime = 5 * time.Second // The survivor contacts them every 2 s.
-	hasOldAddress := func(m *pb.Member) bool {
-		return m.Name == survivor.Name && !strings.Contains(strings.Join(m.PeerURLs, ","), "//"+survivor.address.String()+":")
-	}
 	isOverdue := func(s *host) bool { return h.world.now()-s.service.startedAt >= contactTime }
 	haveJustStarted := len(h.serving()) > 0 && !slices.ContainsFunc(h.serving(), isOverdue)
-	if !h.world.setup.HostNames && slices.ContainsFunc(h.members, hasOldAddress) && haveJustStarted {
+	if !h.hasAddressOf(survivor) && haveJustStarted {
 		return plan.SurvivorHasMoved
 	}
 	return ""

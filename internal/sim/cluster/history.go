@@ -19,13 +19,11 @@ import (
 )
 
 // A history is one Raft log and everything that clients have seen of it. A run begins with one. A
-// recovery or a restore begins another, which reuses indexes and revisions, so all checks apply
-// within a history.
+// recovery or a restore begins another, which reuses indexes, so most checks apply within a history.
 type history struct {
 	world   *world
 	cluster uint64
-	// survivor is the host on which a recovery began this history.
-	survivor *host
+	succession
 	// successor is the latest history that was recovered or restored from this one.
 	successor *history
 
@@ -75,9 +73,9 @@ func (hs *histories) newHistory(cluster uint64) *history {
 		hashes:  map[[2]int64]uint32{},
 		durable: map[string][]member.ID{},
 		addedAt: map[member.ID]int64{},
-		keys:    newKeyHistory(hs.world),
 		log:     logSummary{firstIndex: map[uint64]uint64{}, leases: map[int64]*leaseRecord{}},
 	}
+	h.keys = newKeyHistory(h)
 	hs.all = append(hs.all, h)
 	return h
 }
@@ -102,10 +100,9 @@ func (hs *histories) add(h *history, id member.ID) {
 
 // fork begins the history of a recovery.
 func (hs *histories) fork(parent *history, survivor *host) *history {
-	hs.world.logf(survivor, "begins a new history")
-	parent.successor = hs.newHistory(parent.cluster)
-	parent.successor.survivor = survivor
-	return parent.successor
+	h := hs.newHistory(parent.cluster)
+	h.begin(parent, survivor)
+	return h
 }
 
 // recordEntry checks that an index and term have one content, and reports whether the entry is new.
@@ -210,9 +207,6 @@ func (h *history) acknowledge(x exchange, key string) {
 	w.checkReturnedMembers(h)
 }
 
-// isContiguous reports whether every revision has an event. A restore skips revisions.
-func (h *history) isContiguous() bool { return h.cluster == h.world.histories.all[0].cluster }
-
 func (h *history) voterCount() int {
 	return len(filter(h.members, func(m *pb.Member) bool { return !m.IsLearner }))
 }
@@ -228,9 +222,11 @@ func (h *history) member(of *host) *pb.Member {
 	return h.members[i]
 }
 
-// listsHost reports whether a member has the host's name, even if the host now runs another member.
-func (h *history) listsHost(of *host) bool {
-	return slices.ContainsFunc(h.members, func(m *pb.Member) bool { return m.Name == of.Name })
+// hasAddressOf reports whether the members look for a host at its present address, even if it now runs another member.
+func (h *history) hasAddressOf(of *host) bool {
+	return h.world.setup.HostNames || !slices.ContainsFunc(h.members, func(m *pb.Member) bool {
+		return m.Name == of.Name && !strings.Contains(strings.Join(m.PeerURLs, ","), "//"+of.address.String()+":")
+	})
 }
 
 func (h *history) isVoter(of *host) bool { return h.member(of) != nil && !h.member(of).IsLearner }
@@ -268,7 +264,8 @@ func (h *history) leader() *host {
 // can explain the responses. It suffices to check that this order respects real time, that each
 // revision has one content, and that each read saw the latest write up to its revision.
 type keyHistory struct {
-	world *world
+	world   *world
+	history *history
 	// revision is the highest that a completed linearizable request has seen.
 	revision  int64
 	compacted int64             // the highest revision of an acknowledged compaction
@@ -288,8 +285,8 @@ type read struct {
 	modified, at int64
 }
 
-func newKeyHistory(w *world) keyHistory {
-	return keyHistory{world: w, writes: map[int64][]write{}, isWhole: map[int64]bool{}, byValue: map[write]int64{}}
+func newKeyHistory(h *history) keyHistory {
+	return keyHistory{world: h.world, history: h, writes: map[int64][]write{}, isWhole: map[int64]bool{}, byValue: map[write]int64{}}
 }
 
 // complete records a response at a revision, which must not be lower than least.
@@ -298,6 +295,7 @@ func (k *keyHistory) complete(by *host, revision, least int64) {
 		k.world.failf(plan.NotLinearizable, "%v responds at revision %d; earlier responses require at least %d",
 			by, revision, least)
 	}
+	k.history.checkNewRevision(by, revision)
 	k.revision = max(k.revision, revision)
 }
 

@@ -70,6 +70,12 @@ func (h *host) inspectOnce(ctx context.Context, conn *grpc.ClientConn, thoroughl
 	if err != nil || history == nil || !h.service.isRunning() {
 		return
 	}
+	if s := h.service; status.Leader != 0 {
+		if h.status.leader == 0 || w.now()-s.ledAt > 2*inspectionInterval || s.ledAt < s.startedAt {
+			s.ledSince = w.now()
+		}
+		s.ledAt = w.now()
+	}
 	h.status.leader = member.ID(status.Leader)
 	h.status.term = status.RaftTerm
 	h.status.revision = status.Header.Revision

@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -58,6 +59,11 @@ func (j journal) read(line string) {
 	w.log(j.host, isNotable, line)
 	if strings.Contains(line, electedLine) {
 		j.wal.checkElection(line)
+	}
+	if strings.Contains(line, "raised the revision") {
+		h := j.history()
+		h.raisedTo, _ = strconv.ParseInt(logField(line, "to"), 10, 64)
+		h.log.maxCompaction = h.raisedTo
 	}
 	j.countSituations(line)
 	isBlocked := strings.Contains(line, "mechanism=address-change state=blocked")

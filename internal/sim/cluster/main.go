@@ -30,6 +30,8 @@ func Main(t *testing.T, programs Programs) {
 	testkit.Must(t, syscall.Setrlimit(syscall.RLIMIT_CPU, &syscall.Rlimit{Cur: cpuSeconds, Max: cpuSeconds}))
 	cryptotest.SetGlobalRandom(t, p.Seed)
 	synctest.Test(t, func(t *testing.T) {
+		// The bubble begins in 2000, but a successor takes its revision from a clock that counts from 2026.
+		time.Sleep(time.Until(time.Date(2027, time.January, 1, 0, 0, 0, 0, time.UTC)))
 		edited := kernel.EditedRuntime(p.Seed)
 		go collectGarbage()
 		result := Run(p, Inputs{Runtime: edited, Programs: programs, Timeline: timeline, Details: details})

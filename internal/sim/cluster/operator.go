@@ -73,6 +73,9 @@ func (o *operator) createCluster() {
 		first.boot()
 		first.configure("", "")
 		o.must(first, setup.SetupSlip, "kvd cluster create --yes --address="+first.address.String())
+		if setup.OneSigner {
+			o.must(first, "", "kvctl cluster authority --signers=one")
+		}
 		o.issueClientCertificate(first)
 	} else {
 		o.bootstrap()
@@ -391,6 +394,8 @@ func (o *operator) changeMembership(a *action, h *host) {
 	switch {
 	case a.Action == plan.Recover || a.Action == plan.Restore:
 		o.recoverHastily(a, h)
+	case a.Action == plan.RecoverTooLate:
+		o.letRecoveryExpire(a, h)
 	case a.Action == plan.AddMember && len(current.serving()) > 0 && len(filter(o.hosts, (*host).isInUse)) < 7:
 		a.begin()
 		o.busyOn = o.addHost(voter)

@@ -25,6 +25,7 @@ func (w *world) monitor() {
 	leaderSeen := map[*history]time.Duration{}
 	for {
 		time.Sleep(time.Second)
+		w.checkEarlierMembers()
 		for _, h := range w.histories.all {
 			if h.leader() != nil && h.leader().isAvailable() {
 				leaderSeen[h] = w.now()

@@ -161,20 +161,8 @@ func (o *operator) checkSplit() {
 		return
 	}
 	for _, h := range silent {
-		o.failAndContinuef(plan.SplitUnreported, "doctor on %v does not report that %d clusters accept writes%s",
-			h.serving(), len(working), while(h.obstacleToReport(working)))
+		o.failAndContinuef(plan.SplitUnreported, "doctor on %v does not report that %d clusters accept writes", h.serving(), len(working))
 	}
-}
-
-// obstacleToReport returns a situation that may hide the other working histories from h, or "".
-func (h *history) obstacleToReport(working []*history) string {
-	isRelated := func(other *history) bool {
-		return other != h && (other.cluster == h.cluster || slices.ContainsFunc(other.serving(), h.listsHost))
-	}
-	if !slices.ContainsFunc(working, isRelated) {
-		return plan.ClustersAreUnrelated
-	}
-	return ""
 }
 
 // reportsSplit reports whether "kvctl doctor" on a voter mentions another cluster.
@@ -207,6 +195,7 @@ func (o *operator) repairOnce() {
 	o.kept = kept
 	via := voters[0]
 	o.abandonOthers(kept)
+	o.dismiss(kept, func(e *earlierMember) bool { return e.lost })
 	for _, m := range kept.members {
 		ownsMember := func(h *host) bool { return h.isInUse() && (h.Name == m.Name || kept.member(h) == m) }
 		if !slices.ContainsFunc(o.hosts, ownsMember) {

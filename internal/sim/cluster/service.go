@@ -36,6 +36,8 @@ type service struct {
 	restarting bool // the process has failed, and will be started again
 	startedAt  time.Duration
 	readyAt    time.Duration
+	// ledSince and ledAt are the latest period in which one process has had a leader at every inspection.
+	ledSince, ledAt time.Duration
 	// commandStoppedAt is when a command of kvd last ran "systemctl stop".
 	commandStoppedAt time.Duration
 }
@@ -101,6 +103,9 @@ func (s *service) supervise(p *kernel.Process) {
 	w.logf(h, "the member has exited with status %d", p.ExitStatus())
 	h.status = memberStatus{}
 	s.restarting = s.wanted && !preventsRestart(p.ExitStatus())
+	if s.wanted && !s.restarting {
+		w.checkFinalExit(h)
+	}
 	time.Sleep(restartDelay)
 	if s.process == p && s.restarting && s.wanted {
 		s.start()
@@ -120,6 +125,7 @@ func (s *service) notified(from *kernel.Process, message string) {
 		h.moved = false
 		h.servedAs = h.id()
 		w.logf(h, "serves as member %v", h.id())
+		h.history().recordEarlierMembers()
 		if h.knownClone {
 			w.failf(plan.CloneJoined, "%v has joined the cluster, although it had found that it is a clone", h)
 		}

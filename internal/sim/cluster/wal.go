@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"encoding/binary"
 	"fmt"
 	"hash/crc32"
@@ -20,7 +21,7 @@ import (
 	"kvd/internal/storage/wal"
 )
 
-// recoveryRequest exists from "kvd cluster recover" until the member has removed the others.
+// recoveryRequest exists from "kvd cluster recover" until the member has raised its revision.
 const recoveryRequest = dataDir + "/member/kvd/force-next"
 
 // A walObserver reads a host's WAL from the disk whenever the member syncs it. It tells the checks
@@ -89,11 +90,20 @@ func (o *walObserver) identify(metadata []byte) {
 	if o.history == nil || o.history.cluster != identity.GetClusterID() {
 		o.history = o.host.world.histories.of(identity.GetClusterID(), o.member)
 	}
+	if o.replaying && o.isRestoring() {
+		o.history.begin(cmp.Or(o.history.parent, o.host.world.currentHistory()), o.host)
+	}
+}
+
+// isRestoring reports whether the member has been restored, and has not completed its first start.
+func (o *walObserver) isRestoring() bool {
+	isNew := o.history == o.host.world.histories.byCluster[o.history.cluster] && len(o.history.leaders) == 0
+	return isNew && o.host.hasFile(recoveryRequest)
 }
 
 func (o *walObserver) written(entry *raftpb.Entry) {
 	h, w := o.host, o.host.world
-	if !o.hasForked && (!o.replaying || o.isUnseenConfChange(entry)) && h.hasFile(recoveryRequest) {
+	if !o.hasForked && (!o.replaying || o.isUnseenConfChange(entry)) && h.hasFile(recoveryRequest) && !o.isRestoring() {
 		o.hasForked = true
 		o.history = w.histories.fork(o.history, h)
 		if o.recovered == nil {

@@ -203,7 +203,7 @@ func (c *clients) watch(ctx context.Context, e *endpoint) {
 	wasHealthy := c.lastChange < began && e.host.isAvailable() && e.host.isServing()
 	hadTime := ctx.Err() != nil && c.now()-began > 3*time.Second
 	isOverdue := 0 < w.next && w.next <= w.due
-	if hadTime && wasHealthy && isOverdue && x.history.isContiguous() {
+	if hadTime && wasHealthy && isOverdue {
 		c.failf(plan.WatchBroken, "%v has applied revision %d, but has not delivered revision %d for seconds",
 			e.host, w.due, w.next)
 	}
@@ -224,6 +224,8 @@ func (w *watcher) check(x exchange, response *pb.WatchResponse) {
 	h := x.host
 	revision := response.Header.Revision
 	switch {
+	case response.Created && w.start > 0 && w.start == x.history.raisedTo:
+		w.next = w.start + 1
 	case response.Created && w.start > 0:
 		w.next = w.start
 	case response.Created:
@@ -236,9 +238,9 @@ func (w *watcher) check(x exchange, response *pb.WatchResponse) {
 	case len(response.Events) == 0 && revision < w.delivered:
 		w.failf(plan.WatchBroken, "%v reports progress at revision %d after an event of revision %d",
 			h, revision, w.delivered)
-	case len(response.Events) == 0 && w.next > 0 && revision >= w.next && x.history.isContiguous():
+	case len(response.Events) == 0 && w.next > 0 && revision >= w.next:
 		w.failf(plan.WatchBroken, "%v reports progress at revision %d before the event of revision %d", h, revision, w.next)
-	case response.WatchId == eager.MarkedID && x.history.isContiguous():
+	case response.WatchId == eager.MarkedID:
 		w.eager.count(w.world, response.Header)
 	}
 	for rest := response.Events; len(rest) > 0; {
@@ -250,7 +252,7 @@ func (w *watcher) check(x exchange, response *pb.WatchResponse) {
 		if h.runsEtcd() && w.start == 0 && w.delivered == 0 { // etcd fills in the header after the watch has begun.
 			w.next = min(w.next, at)
 		}
-		if at < w.next || at > w.next && x.history.isContiguous() {
+		if at != w.next {
 			w.failf(plan.WatchBroken, "%v delivers revision %d instead of %d", h, at, w.next)
 		}
 		x.history.keys.recordRevision(h, at, rest[:n])

@@ -126,6 +126,7 @@ func (w *world) run(steps []plan.Step) {
 	w.executeAll(steps)
 	w.logf(nil, "all faults have ended")
 	kept := w.operator.repair()
+	w.operator.checkReportsEnded(kept)
 	w.operator.checkRestartPermitted(kept)
 	w.checkEnd(kept)
 	w.end()

@@ -223,6 +223,9 @@ func (f File) Exists() bool {
 	return parent == nil || parent.entries[f.Name()] == f.node && File{parent}.Exists()
 }
 
+// Backdate makes the file look older.
+func (f File) Backdate(by time.Duration) { f.node.modified = f.node.modified.Add(-by) }
+
 // Size returns the size in bytes.
 func (f File) Size() int64 { return f.node.data.size }
 

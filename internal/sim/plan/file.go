@@ -95,7 +95,7 @@ func (f *file) validate() error {
 		}
 	}
 	err := errors.Join(
-		checkNames("goal", append(Goals(), CheckedAgainstEtcd), f.Goals...),
+		checkNames("goal", append(Goals(), storedGoals()...), f.Goals...),
 		checkNames("client", clients(), f.Setup.Clients...),
 		checkNames("slip", append(slips(), ""), f.Setup.SetupSlip),
 	)

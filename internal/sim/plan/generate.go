@@ -236,7 +236,7 @@ func (g *generator) focusOnAction(r recipe) {
 	}
 	g.chooseWorkload(50)
 	g.recipes = append(g.recipes, r, r)
-	if r.action == Recover || r.action == Restore { // A cluster that works rejects them.
+	if r.action == Recover || r.action == Restore || r.action == RecoverTooLate { // A cluster that works rejects them.
 		g.add(on(Disaster, Majority), 0)
 	}
 	g.addWithConsequence(r, g.duration(time.Second, 10*time.Second))

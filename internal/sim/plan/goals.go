@@ -10,7 +10,7 @@ func Goals() []string {
 		CheckedVotes, CheckedProgress, CheckedSplits, CheckedRecoveries, CheckedRollbacks,
 		CheckedMessages, CheckedRenames, CheckedIOErrors, CheckedReadIndexes,
 		CheckedModel, CheckedPromises, CheckedServices, CheckedJSON, CheckedRoles, CheckedVerdicts,
-		CheckedEager, CheckedEagerTerms,
+		CheckedEager, CheckedEagerTerms, CheckedRevisions, CheckedExits, CheckedExpiries,
 	}
 	for _, r := range recipes() {
 		goals = append(goals, string(r.action))
@@ -24,6 +24,11 @@ func Goals() []string {
 	return goals
 }
 
+// storedGoals returns the checks that random plans reach too rarely or not at all. Only stored plans must reach them.
+func storedGoals() []string {
+	return []string{CheckedAgainstEtcd, CheckedWorking, CheckedLeftBehind, CheckedDismissals}
+}
+
 // AimsAt reports whether a plan has a good chance to reach a goal.
 func (p *Plan) AimsAt(goal string) bool {
 	switch goal {
@@ -35,7 +40,9 @@ func (p *Plan) AimsAt(goal string) bool {
 		return p.Focus == string(IOErrors)
 	case CheckedStops:
 		return p.Focus == string(RollingReboot)
-	case CheckedSplits, CheckedRecoveries:
+	case CheckedExpiries:
+		return p.Focus == string(RecoverTooLate)
+	case CheckedSplits, CheckedRecoveries, CheckedRevisions, CheckedExits:
 		return strings.Contains(p.Focus, string(Recovered))
 	}
 	return strings.Contains(p.Focus, goal)

@@ -75,6 +75,8 @@ type Bootstrap struct {
 	CollidingIDs bool `json:",omitzero"` // the IDs of the first two members share their low 16 bits
 	// InterruptedAuth enables authentication with initial-root-password-file, and cuts the power at each step of that.
 	InterruptedAuth bool `json:",omitzero"`
+	// OneSigner keeps the keys of the built-in CA on the first host.
+	OneSigner bool `json:",omitzero"`
 	// SetupSlip is a mistake that the operator makes while creating a cluster with the built-in CA.
 	SetupSlip Slip `json:",omitzero"`
 }
@@ -241,6 +243,7 @@ const (
 	ReplaceMember  Action = "member replacement"
 	Recover        Action = "recover"
 	Restore        Action = "restore"
+	RecoverTooLate Action = "expired recovery" // the member starts after the request has expired
 )
 
 // Interrupts reports whether the action can stop the traffic of established connections between running members.

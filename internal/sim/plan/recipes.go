@@ -65,6 +65,7 @@ func recipes() []recipe {
 		{ReplaceMember, one, replacement, nil},
 		{Recover, one, []Event{Recovered}, nil},
 		{Restore, one, []Event{Recovered}, func(s *Setup) bool { return s.Backup }},
+		{RecoverTooLate, one, []Event{Started}, nil},
 	}
 }
 

@@ -82,6 +82,13 @@ const (
 	WrongAdvice      Check = "advice does not help"
 	AgedBadly        Check = "time alone does harm"
 	WorseThanEtcd    Check = "less available than etcd"
+
+	// Successors.
+	RevisionReused         Check = "revision reused"
+	EarlierMemberStays     Check = "earlier member does not exit"
+	WorkingClusterStopped  Check = "working cluster stopped"
+	WritesUnreported       Check = "writes left behind silently"
+	ExpiredRecoveryApplied Check = "expired recovery applied"
 )
 
 // Harm is a bad outcome.
@@ -181,6 +188,12 @@ const (
 	CheckedServices    = "checked lock and election requests"
 	CheckedJSON        = "checked JSON requests"
 	CheckedRoles       = "checked permissions"
+	CheckedRevisions   = "checked revisions of successors"
+	CheckedExits       = "checked exits of earlier members"
+	CheckedWorking     = "checked restarts beside a successor"
+	CheckedLeftBehind  = "checked writes left behind"
+	CheckedDismissals  = "checked dismissals"
+	CheckedExpiries    = "checked expired recoveries"
 )
 
 // The situations that tell one known fault from another. They appear in a failure's detail, or in
@@ -190,6 +203,5 @@ const (
 	LinksLosePackets     = "links lose packets"
 	SnapshotCannotDial   = "a member needs a snapshot, and new connections fail"
 	LearnersAreAmbiguous = "autopilot cannot tell which learner belongs to a lost voter"
-	ClustersAreUnrelated = "the other cluster has another ID, and none of this one's hosts"
 	SurvivorHasMoved     = "they have just started, and list its old address"
 )

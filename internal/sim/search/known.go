@@ -25,7 +25,6 @@ func knownFaults() []knownFault {
 		{"Slow disks with a broken link", badLeader, []string{plan.SlowClusterLacksLink}},
 		{"Snapshot without new connections", stalls + plan.SnapshotCannotDial, nil},
 		{"Healthy despite packet loss", timesOut + plan.LinksLosePackets, nil},
-		{"Unreported split after a restore", "^split unreported: .*" + plan.ClustersAreUnrelated, nil},
 		{"Old members after an address change", "^" + string(plan.SecondCluster) + ": .*" + plan.SurvivorHasMoved, nil},
 		{"Idle spare", "^mechanism did harm: a spare stayed idle .* without auto-rejoin", []string{plan.LearnersAreAmbiguous}},
 		{"Last voter stranded", "^no leader elected: the last voter needs the vote of a removed member", nil},
