@@ -231,6 +231,9 @@ func (s *stagedRestore) writeRecords(of Succession) error {
 	if err := os.Mkdir(staged.Own, datadir.Mode); err != nil {
 		return err
 	}
+	if err := atomicfile.SyncDir(filepath.Dir(staged.Own)); err != nil {
+		return err
+	}
 	if of.Request {
 		if err := atomicfile.Write(staged.ForceRequest(), nil, atomicfile.Options{}); err != nil {
 			return err
