@@ -70,7 +70,8 @@ func (h *host) inspectOnce(ctx context.Context, conn *grpc.ClientConn, thoroughl
 	if err != nil || history == nil || !h.service.isRunning() {
 		return
 	}
-	if s := h.service; status.Leader != 0 {
+	if status.Leader != 0 {
+		s := h.service
 		if h.status.leader == 0 || w.now()-s.ledAt > 2*inspectionInterval || s.ledAt < s.startedAt {
 			s.ledSince = w.now()
 		}

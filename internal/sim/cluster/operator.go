@@ -237,32 +237,6 @@ func (o *operator) invite(via *host) string {
 	return findToken(result)
 }
 
-// replaceCA follows the section "Lost CA keys". Every existing member must get its new certificates
-// before another host can join.
-func (o *operator) replaceCA(signer *host) {
-	const create = "kvd cluster create --new-authority --yes"
-	if strings.Contains(o.execute(signer, "", create).output, "remove the unreachable member") {
-		o.removeLostMembers(signer)
-		o.execute(signer, "", create)
-	}
-	o.issueClientCertificate(signer)
-	for _, h := range o.kept.serving() {
-		if h != signer {
-			token := findToken(signer.run(commandTimeout, "kvctl cluster invite"))
-			o.execute(h, "", joinCommand(h, token))
-		}
-	}
-}
-
-// removeLostMembers removes the members that no host has any longer.
-func (o *operator) removeLostMembers(via *host) {
-	for _, m := range o.kept.members {
-		if !slices.ContainsFunc(o.hosts, func(h *host) bool { return h.IsOn() && h.id() == member.ID(m.ID) }) {
-			o.execute(via, "", fmt.Sprintf("kvctl member remove %x", m.ID))
-		}
-	}
-}
-
 func joinCommand(h *host, token string) string {
 	line := fmt.Sprintf("kvd cluster join %s --yes --address=%s", token, h.address)
 	if h.role == spare {

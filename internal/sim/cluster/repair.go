@@ -12,6 +12,7 @@ import (
 	"kvd/internal/doctor"
 	"kvd/internal/pki"
 	"kvd/internal/sim/plan"
+	"kvd/internal/state/member"
 )
 
 // repair follows the disaster recovery guide until the cluster is whole, and returns the history
@@ -310,5 +311,31 @@ func (o *operator) disarmAlarms(h *host) {
 	}
 	if o.now()-h.history().lastWrite > 5*time.Second && slices.ContainsFunc(o.askDoctor(h), isAdvised) {
 		o.execute(h, "", disarm)
+	}
+}
+
+// replaceCA follows the section "Lost CA keys". Every existing member must get its new certificates
+// before another host can join.
+func (o *operator) replaceCA(signer *host) {
+	const create = "kvd cluster create --new-authority --yes"
+	if strings.Contains(o.execute(signer, "", create).output, "remove the unreachable member") {
+		o.removeLostMembers(signer)
+		o.execute(signer, "", create)
+	}
+	o.issueClientCertificate(signer)
+	for _, h := range o.kept.serving() {
+		if h != signer {
+			token := findToken(signer.run(commandTimeout, "kvctl cluster invite"))
+			o.execute(h, "", joinCommand(h, token))
+		}
+	}
+}
+
+// removeLostMembers removes the members that no host has any longer.
+func (o *operator) removeLostMembers(via *host) {
+	for _, m := range o.kept.members {
+		if !slices.ContainsFunc(o.hosts, func(h *host) bool { return h.IsOn() && h.id() == member.ID(m.ID) }) {
+			o.execute(via, "", fmt.Sprintf("kvctl member remove %x", m.ID))
+		}
 	}
 }
