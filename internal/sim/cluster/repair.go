@@ -12,6 +12,7 @@ import (
 	"kvd/internal/doctor"
 	"kvd/internal/pki"
 	"kvd/internal/sim/plan"
+	"kvd/internal/state/member"
 )
 
 // repair follows the disaster recovery guide until the cluster is whole, and returns the history
@@ -161,20 +162,8 @@ func (o *operator) checkSplit() {
 		return
 	}
 	for _, h := range silent {
-		o.failAndContinuef(plan.SplitUnreported, "doctor on %v does not report that %d clusters accept writes%s",
-			h.serving(), len(working), while(h.obstacleToReport(working)))
+		o.failAndContinuef(plan.SplitUnreported, "doctor on %v does not report that %d clusters accept writes", h.serving(), len(working))
 	}
-}
-
-// obstacleToReport returns a situation that may hide the other working histories from h, or "".
-func (h *history) obstacleToReport(working []*history) string {
-	isRelated := func(other *history) bool {
-		return other != h && (other.cluster == h.cluster || slices.ContainsFunc(other.serving(), h.listsHost))
-	}
-	if !slices.ContainsFunc(working, isRelated) {
-		return plan.ClustersAreUnrelated
-	}
-	return ""
 }
 
 // reportsSplit reports whether "kvctl doctor" on a voter mentions another cluster.
@@ -207,6 +196,7 @@ func (o *operator) repairOnce() {
 	o.kept = kept
 	via := voters[0]
 	o.abandonOthers(kept)
+	o.dismiss(kept, func(e *earlierMember) bool { return e.lost })
 	for _, m := range kept.members {
 		ownsMember := func(h *host) bool { return h.isInUse() && (h.Name == m.Name || kept.member(h) == m) }
 		if !slices.ContainsFunc(o.hosts, ownsMember) {
@@ -321,5 +311,31 @@ func (o *operator) disarmAlarms(h *host) {
 	}
 	if o.now()-h.history().lastWrite > 5*time.Second && slices.ContainsFunc(o.askDoctor(h), isAdvised) {
 		o.execute(h, "", disarm)
+	}
+}
+
+// replaceCA follows the section "Lost CA keys". Every existing member must get its new certificates
+// before another host can join.
+func (o *operator) replaceCA(signer *host) {
+	const create = "kvd cluster create --new-authority --yes"
+	if strings.Contains(o.execute(signer, "", create).output, "remove the unreachable member") {
+		o.removeLostMembers(signer)
+		o.execute(signer, "", create)
+	}
+	o.issueClientCertificate(signer)
+	for _, h := range o.kept.serving() {
+		if h != signer {
+			token := findToken(signer.run(commandTimeout, "kvctl cluster invite"))
+			o.execute(h, "", joinCommand(h, token))
+		}
+	}
+}
+
+// removeLostMembers removes the members that no host has any longer.
+func (o *operator) removeLostMembers(via *host) {
+	for _, m := range o.kept.members {
+		if !slices.ContainsFunc(o.hosts, func(h *host) bool { return h.IsOn() && h.id() == member.ID(m.ID) }) {
+			o.execute(via, "", fmt.Sprintf("kvctl member remove %x", m.ID))
+		}
 	}
 }
