@@ -58,6 +58,23 @@ func (n *node) backUpAndStop(dir, value string, keys ...*backup.Key) (*backedUpN
 	return w, at
 }
 
+// On another machine's localhost, the result of a manual restore may be a copy.
+func TestManualRestoreOnLocalhostContinuesOnlyItsOwnMachinesBackup(t *testing.T) {
+	for _, isManual := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			d := newRealisticDataDir(t)
+			d.start(t).backUpAndStop(t.TempDir(), "before")
+			w := d.startSuccessor(t).backUp(t.TempDir(), nil, Options{ManuallyRestored: isManual})
+			w.stop()
+			s, id := w.sender.streams[0], backup.Identity{Cluster: backuptest.ClusterID.String(), HostID: "one"}
+			testkit.Must(t, s.checkOwner(id, "one"))
+			if err := s.checkOwner(id, "other"); errors.Is(err, errForeignTarget) != isManual {
+				t.Errorf("manual %t: another machine gets the error %v", isManual, err)
+			}
+		})
+	}
+}
+
 func TestSuccessorContinuesTheBackupInANewGeneration(t *testing.T) {
 	for name, losesIdentity := range map[string]bool{"with the identity": false, "without the identity": true} {
 		t.Run(name, func(t *testing.T) {
