@@ -23,7 +23,8 @@ import (
 type hungDisk struct{ fake }
 
 func (*hungDisk) Status(context.Context, *pb.StatusRequest) (*pb.StatusResponse, error) {
-	return &pb.StatusResponse{Errors: []string{symptom.Symptom{Kind: symptom.DatabaseHung, Text: "a write hangs"}.StatusError()}}, nil
+	hung := symptom.Symptom{Kind: symptom.DatabaseHung, Text: "a write hangs"}
+	return &pb.StatusResponse{Leader: 1, Errors: []string{hung.StatusError()}}, nil
 }
 
 func TestLongRequestsReportAHungDiskAndSucceedWhenItRecovers(t *testing.T) {
