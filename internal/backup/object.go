@@ -29,7 +29,7 @@ type Header struct {
 	Name       string            `json:"name"`
 	Encryption *EncryptionHeader `json:"seal,omitempty"`   // nil if the object is unencrypted
 	Term       uint64            `json:"term"`             // term of the last entry
-	Digest     string            `json:"digest,omitempty"` // digest of the last entry; empty in a snapshot
+	Digest     string            `json:"digest,omitempty"` // digest of the last entry; may be empty in a snapshot
 	Timestamps []Timestamp       `json:"moments,omitempty"`
 	// Previous is the EntryDigest of the entry that precedes the segment, or empty if that is
 	// unknown. It chains segments together, so that a restore cannot mix diverged logs.

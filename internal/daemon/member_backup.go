@@ -30,6 +30,7 @@ func (m *memberRole) newBackup() (*ship.Sender, error) {
 	}
 	m.space.children = newChildRunner(cmp.Or(m.in.Root, "/"), m.settings.limit, m.opened.Store, m.replica.View)
 	machine := m.settings.machineOptions()
+	layout := identityOptions(m.config)
 	options := ship.Options{
 		Keys:         keys,
 		KeyFile:      c.KeyFile,
@@ -37,6 +38,7 @@ func (m *memberRole) newBackup() (*ship.Sender, error) {
 		Verify:       m.backupVerifier(),
 		MinLeaseTTL:  machine.MinLeaseTTL,
 		MaxLearners:  machine.MaxLearners,
+		Dir:          layout.Paths().Own,
 		Forced:       m.opened.Forced(),
 		SegmentBytes: m.settings.backupSegmentBytes(),
 	}

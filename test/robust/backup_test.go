@@ -280,7 +280,10 @@ func TestBackupListShowsTheOldestGenerationFirst(t *testing.T) {
 	testkit.Must(t, os.RemoveAll(m.DataDir))     // A new log starts a new generation.
 	testkit.Must(t, os.Rename(dir, dir+"-away")) // The member would reject a backup that it can see.
 	m.Restart()
+	m.Stop()
+	testkit.Must(t, os.Remove(filepath.Join(m.DataDir, "member", "kvd", "backup-unchecked")))
 	testkit.Must(t, os.Rename(dir+"-away", dir))
+	m.Restart()
 	awaitSnapshot("000002-")
 	for _, format := range []string{"simple", "json"} {
 		list := oracle.Kvd(t).MustRun(t, "backup", "list", "file://"+dir, "-w", format)

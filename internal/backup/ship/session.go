@@ -132,6 +132,8 @@ func (s *session) startSnapshot(ctx context.Context) error {
 	obj, h, err := s.describeSnapshot(s.shipper.generation, image, settings)
 	if err == nil && s.shipper.tail == nil {
 		err = s.shipper.continueAfter(obj, h, s.member.Replica.View())
+		// Until the generation has a segment, only this digest tells its log from another with the same terms.
+		h.Digest = backup.DigestOf(s.archive.Keys.First(), s.shipper.last.Bytes)
 	}
 	if err != nil {
 		return errors.Join(fmt.Errorf("begin a snapshot: %w", err), image.Close())
