@@ -27,7 +27,7 @@ func TestJoiningHostInheritsTheClustersSettings(t *testing.T) {
 	identity := filepath.Join(target, backup.IdentityName)
 	testkit.Eventually(t, "the backup has begun", func() bool { _, err := os.Stat(identity); return err == nil })
 
-	for file, want := range map[string]string{key: "setting backup-key-file = ", identity: "holds no backup"} {
+	for file, want := range map[string]string{key: "setting backup-key-file = ", target: "must share that directory"} {
 		testkit.Must(t, os.Rename(file, file+".away"))
 		wantExit(t, two.operatorCommand(t, "join", token), 78, "nothing was changed", want)
 		members := testkit.Value(one.client(t).MemberList(boundedContext(t)))(t).Members

@@ -6,12 +6,13 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
-	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
+	"time"
 
 	"kvd/internal/backup"
+	"kvd/internal/base/clock"
 	"kvd/internal/config"
 	"kvd/internal/systemd/units"
 )
@@ -19,6 +20,8 @@ import (
 const (
 	backupOption    = "backup"
 	backupKeyOption = "backup-key-file"
+	// firstUploadWait is how long a join waits for the first upload of a cluster that has just been created.
+	firstUploadWait = 15 * time.Second
 )
 
 // planInheritance adds the cluster's settings to the plan for a host that has not been set up before. It returns
@@ -56,10 +59,7 @@ func (j *join) knowsSettings() bool { return j.facts.preview != nil && j.facts.p
 func (j *join) checkFiles(ctx context.Context, s config.Setting) error {
 	var errs []error
 	for _, dir := range backupDirs(s) {
-		// An empty directory is probably a mount point. Other errors say nothing, because a file server may deny root access.
-		if _, err := os.Stat(filepath.Join(dir, backup.IdentityName)); errors.Is(err, fs.ErrNotExist) {
-			errs = append(errs, fmt.Errorf("%s is missing or holds no backup; all members must share that directory", dir))
-		}
+		errs = append(errs, awaitBackupIn(ctx, dir))
 	}
 	for _, file := range s.Files() {
 		var err error
@@ -68,12 +68,34 @@ func (j *join) checkFiles(ctx context.Context, s config.Setting) error {
 			err = j.service.checkCredential(ctx, name)
 		case s.Name == backupKeyOption:
 			_, err = backup.ReadKeys(file)
+			if owner := j.data.Owner; err == nil && owner != nil && !readable(file, *owner) {
+				err = fmt.Errorf("the service (user %d) cannot read %s", owner.UID, file)
+			}
 		default:
 			_, err = os.Stat(file)
 		}
 		errs = append(errs, err)
 	}
 	return errors.Join(errs...)
+}
+
+// awaitBackupIn returns an error unless the cluster's backup is in a directory, or soon appears there. A directory that
+// stays empty is probably a mount point. Other errors say nothing, because a file server may deny root access.
+func awaitBackupIn(ctx context.Context, dir string) error {
+	for deadline := time.Now().Add(firstUploadWait); time.Now().Before(deadline); {
+		entries, err := os.ReadDir(dir) // NFS would cache a failed lookup of the file.
+		if errors.Is(err, fs.ErrNotExist) {
+			return fmt.Errorf("%s does not exist; all members must share that directory", dir)
+		}
+		if err != nil || slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return e.Name() == backup.IdentityName }) {
+			return nil
+		}
+		if err := clock.Sleep(ctx, firstUploadWait/50); err != nil {
+			return err
+		}
+	}
+	return fmt.Errorf("%s holds no backup: either it is not the directory that the members share, "+
+		"or the cluster cannot upload to it, which \"kvctl status\" on a member shows", dir)
 }
 
 // checkCredential returns an error unless the service's unit passes it the named credential.
@@ -138,6 +160,12 @@ func (j *join) warnAboutBackup(shared map[string]string) {
 	case j.inheritsBucket:
 		j.Printf("\nThe service %s needs the same credentials for the backup's bucket as on the other hosts. "+
 			"Without them, the backup stalls while this member leads.", j.service.unit)
+	case own == "" && theirs == "" && shared[backupKeyOption] != "":
+		j.Printf("\nWarning: the member that accepted this host's join request has backup-key-file but no backup target, "+
+			"so this host has none either. IF THE CLUSTER HAS A BACKUP, IT STOPS WHILE EITHER MEMBER LEADS.\n"+
+			"Copy the option backup from a host that has it to %s, and provide the key file, the credentials "+
+			"and the unit's ReadWritePaths= as on that host.\n"+
+			"Then run \"systemctl restart %s\".", j.config.path, j.service.unit)
 	case own == theirs:
 	case theirs == "" && j.replacement != nil:
 		j.Printf("\nWarning: this host has a backup target, but the member that accepted its join request does not. " +
