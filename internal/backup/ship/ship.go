@@ -39,6 +39,7 @@ type Options struct {
 	// ManuallyRestored is true if nothing has checked that the cluster from which this one was restored has stopped.
 	ManuallyRestored bool
 
+	Dir       string         // the member's directory for MarkUnchecked; may be empty
 	Forced    bool           // this start has removed the other members, so the first session starts a new generation
 	Retention Retention      // the zero value removes nothing
 	Repairs   *RepairLimiter // shared by successive Recorders; a new one for each target
