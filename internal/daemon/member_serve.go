@@ -104,8 +104,9 @@ func (m *memberRole) connect() (err error) {
 	m.registerMetrics()
 	registerSettings(m.registry, m.config)
 	settings := warnAboutBitnamiDefaults(m.config, m.logger)
-	m.info.live.Store(&liveMember{m.replica, m.api, &m.space.disks, m.transport, m.restarts, m.hub, m.maintenance,
-		m.splitBrain.former, settings})
+	m.info.live.Store(&liveMember{
+		m.replica, m.api, &m.space.disks, m.transport, m.restarts, m.hub, m.maintenance, m.splitBrain.former, settings,
+	})
 	m.in.Logger.Describe(m.describe)
 	return nil
 }

@@ -480,7 +480,7 @@ func TestAMemberThatStallsTheConnectionForRenewalsIsEjected(t *testing.T) {
 	stalled, well := &fakeMember{history: newHistory()}, startFake(t, newHistory())
 	l := &stallingListener{Listener: testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)}
 	server := fakeetcd.New(stalled)
-	go server.Serve(l) //nolint:errcheck // it returns after Stop
+	go server.Serve(l)
 	t.Cleanup(server.Stop)
 	stalled.address = "http://" + l.Addr().String()
 	p, conn := startProxy(t, Options{CheckInterval: checkInterval * 9 / 10}, stalled)

@@ -206,9 +206,9 @@ type site struct {
 	sockets bool // the socket units are enabled
 	writes  int  // keys below app/ that were acknowledged
 
-	shared    string // the directory that the hosts see as /mnt/backup
-	token     string // the latest join token
-	wasSplit  bool   // two clusters have shared the backup during the current step
+	shared   string // the directory that the hosts see as /mnt/backup
+	token    string // the latest join token
+	wasSplit bool   // two clusters have shared the backup during the current step
 }
 
 func newSite(t *testing.T, book *runbook, kind clusterKind, sockets bool) *site {
@@ -316,8 +316,9 @@ func (s *site) splitBrains() {
 		next := joinCommand.FindString(s.split(three))
 		var four *host
 		if s.kind == builtinCA { // The recovered host is then no longer a single member.
-			four = newHostIn(three.t, "host4", s.net.Join("host4", "host0", "10.0.0.4").Name)
+			four = newHostIn(three.t, "host4", s.net.Join("host4", "host0", "10.0.0.4").Name, "--bind="+s.shared+":/mnt/backup")
 			four.installAndRun(next)
+			four.expect("cat /etc/kvd/kvd.toml.d/cluster.toml; systemctl show kvd -p ReadWritePaths", "file:///mnt/backup/kvd", "-/mnt/backup")
 		}
 		s.hosts[:2].run("systemctl restart kvd") // They remember that they had quorum.
 		two.waitFor("kvctl status --command-timeout=2s", "SEVERAL CLUSTERS")
