@@ -42,7 +42,6 @@ func (m *memberRole) newBackup() (*ship.Sender, error) {
 		Forced:       m.opened.Forced(),
 		SegmentBytes: m.settings.backupSegmentBytes(),
 	}
-	options.ManuallyRestored = m.splitBrain.former.record.Load().Manual
 	deps := ship.Dependencies{
 		Replica:          m.replica,
 		Log:              m.opened.Log,

@@ -114,13 +114,12 @@ func (d *destination) succeeds(cluster string) bool {
 // checkOwner returns an error unless this cluster may write to a target. hostID is the result of hostIDOf.
 func (d *destination) checkOwner(id backup.Identity, hostID string) error {
 	switch {
-	case d.succeeds(id.Cluster) && !d.options.ManuallyRestored:
 	case id.Cluster != d.cluster && !d.succeeds(id.Cluster):
 		return foreignTargetError{fmt.Errorf("%s holds the backups of cluster %s, but this is cluster %s, which has not replaced it; "+
 			"a new cluster or a copy needs its own prefix: "+
 			"set backup to another location, such as %s, and restart the members one at a time",
 			d.name, id.Cluster, d.cluster, target.SiblingURL(d.url))}
-	case hostID != "" && id.HostID != "" && id.HostID != hostID:
+	case hostID != "" && id.HostID != "" && id.HostID != hostID: // On localhost, a successor cannot be told from a copy.
 		return foreignTargetError{fmt.Errorf("%s holds the backups of another machine's cluster (%s), "+
 			"which has a single member on localhost like this one; "+
 			"every cluster needs its own prefix, even if a new machine has taken over the disk: "+

@@ -58,21 +58,19 @@ func (n *node) backUpAndStop(dir, value string, keys ...*backup.Key) (*backedUpN
 	return w, at
 }
 
-// On another machine's localhost, the result of a manual restore may be a copy.
-func TestManualRestoreOnLocalhostContinuesOnlyItsOwnMachinesBackup(t *testing.T) {
-	for _, isManual := range []bool{false, true} {
-		synctest.Test(t, func(t *testing.T) {
-			d := newRealisticDataDir(t)
-			d.start(t).backUpAndStop(t.TempDir(), "before")
-			w := d.startSuccessor(t).backUp(t.TempDir(), nil, Options{ManuallyRestored: isManual})
-			w.stop()
-			s, id := w.sender.streams[0], backup.Identity{Cluster: backuptest.ClusterID.String(), HostID: "one"}
-			testkit.Must(t, s.checkOwner(id, "one"))
-			if err := s.checkOwner(id, "other"); errors.Is(err, errForeignTarget) != isManual {
-				t.Errorf("manual %t: another machine gets the error %v", isManual, err)
-			}
-		})
-	}
+// On another machine's localhost, the result of a restore may be a copy.
+func TestSuccessorOnLocalhostContinuesOnlyItsOwnMachinesBackup(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := newRealisticDataDir(t)
+		d.start(t).backUpAndStop(t.TempDir(), "before")
+		w := d.startSuccessor(t).backUp(t.TempDir(), nil, Options{})
+		w.stop()
+		s, id := w.sender.streams[0], backup.Identity{Cluster: backuptest.ClusterID.String(), HostID: "one"}
+		testkit.Must(t, errors.Join(s.checkOwner(id, "one"), s.checkOwner(id, "")))
+		if err := s.checkOwner(id, "other"); !errors.Is(err, errForeignTarget) {
+			t.Errorf("another machine gets the error %v", err)
+		}
+	})
 }
 
 func TestSuccessorContinuesTheBackupInANewGeneration(t *testing.T) {
@@ -133,17 +131,6 @@ func TestCopyDoesNotContinueTheBackup(t *testing.T) {
 		if got := restored(t, backuptest.History(t, dir), backup.PointInTime{}); got != "original" || w.logs.Count("its own prefix") == 0 {
 			t.Errorf("the backup has %q:\n%s", got, &w.logs)
 		}
-	})
-}
-
-func TestSuccessorMayRunOnAnotherHost(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		d := newDataDir(t)
-		n := d.start(t)
-		n.Persist()
-		n.Stop()
-		to := destination{cluster: backuptest.ClusterID.String(), member: Dependencies{Replica: d.startSuccessor(t).Replica}}
-		testkit.Must(t, to.checkOwner(backup.Identity{Cluster: to.cluster, HostID: "one"}, "other"))
 	})
 }
 

@@ -160,7 +160,6 @@ func ManualSuccession(
 		}
 		s.Predecessors = append(slices.Clone(source.Predecessors), source.LikelyCluster())
 		s.Recovery = newRestoreRecord(source, 0)
-		s.Recovery.Manual = true
 		for _, text := range clusters {
 			s.Predecessors = append(s.Predecessors, parseClusterID(text))
 		}

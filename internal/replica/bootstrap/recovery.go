@@ -29,8 +29,6 @@ type Recovery struct {
 	Kept peer.Extent `json:"kept,omitzero"`
 	// Restored is true if the former members belong to another cluster.
 	Restored bool `json:"restored,omitempty"`
-	// Manual is true after a restore that has not checked whether the source's cluster still writes to its backup.
-	Manual bool `json:"manual,omitempty"`
 	// With the built-in CA, these are the member's peer certificate chain and its trusted CAs at the
 	// time of the recovery. The former members accept no certificate from a new CA.
 	Certificate [][]byte `json:"certificate,omitempty"`

@@ -105,9 +105,13 @@ func (h *Hub) Watch(spec Spec, sink *Sink, tag any) (*Watcher, error) {
 // moved ahead of this one. etcd would wait for that revision, and the client would miss every event until then.
 func isFromAnotherHistory(start, current int64) bool {
 	const (
-		minJump = 500_000_000         // half of what a restore adds by default
-		never   = 100_000_000_000_000 // No cluster gets there, so the client wants no events.
+		clockStart = 1_000_000_000_000   // Only a recovery or a restore raises a revision that far.
+		never      = 100_000_000_000_000 // No cluster gets there, so the client wants no events.
 	)
+	minJump := int64(500_000_000) // half of what a manual restore adds
+	if current >= clockStart {
+		minJump = 500_000 // two recoveries that were five seconds apart
+	}
 	return start-current >= minJump && start < never
 }
 
