@@ -58,7 +58,6 @@ type rejoin struct {
 	serving     bool                 // that member has also finished starting
 	old         *bootstrap.OldMember // holds no lock while the member is running
 	initial     []member.Member      // the names and peer URLs in initial-cluster
-	backup      []string             // this host's backup targets
 	local       localMember
 	maxLearners int
 	autopilot   bool // spares do not count toward maxLearners

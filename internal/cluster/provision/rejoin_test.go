@@ -524,13 +524,13 @@ func TestDataFromBeforeARestoreIsSetAside(t *testing.T) {
 	s := newRejoinFixture(t)
 	before := slices.Clone(s.fakeCluster.all)
 	s.fakeCluster.id, s.fakeCluster.all = 9, s.fakeCluster.all[:2]
-	s.adjust = func(r *rejoin) { r.old.Members, r.backup = before, []string{"file:///old"} }
+	s.adjust = func(r *rejoin) { r.old.Members = before }
 	testkit.Must(t, s.run())
 	s.wantRejoined("add learner abc")
 	if got := s.left(); !slices.Equal(got, []string{"kvd-rejoin.json", "member.bad"}) {
 		t.Errorf("left are %v", got)
 	}
-	testkit.Contains(t, s.output.String(), "leave the cluster", "this host's backup target is file:///old")
+	testkit.Contains(t, s.output.String(), "leave the cluster")
 }
 
 // Hosts that were bootstrapped alone with the default settings have the same IDs and peer URLs.
