@@ -159,9 +159,10 @@ func saveSnapshot(ctx context.Context, s *session, c *clientv3.Client, path stri
 	err = s.monitor(ctx, s.Spec.Endpoints[0], func(ctx context.Context, m *doctor.Monitor) (err error) {
 		saved.server, err = snapshotfile.Save(ctx, snapshotfile.Options{
 			Endpoint: s.Spec.Endpoints[0], Stdout: s.out, Tee: m, Logger: s.Logger,
-			ExpectedSize: func() (size int64) {
-				size, saved.stale = awaitLeader(ctx, s, c)
-				return size
+			Inspect: func() (size int64, isOutdated bool) {
+				size, hasWaited, err := awaitLeader(ctx, s, c)
+				saved.stale = err
+				return size, hasWaited && err == nil
 			},
 			StartProgress: func(total int64) snapshotfile.Progress { return s.bar("saving", total, progress.Bytes()) },
 		}, c, path)
@@ -193,7 +194,7 @@ const electionWait = 5 * time.Second
 
 // awaitLeader returns the size of the member's database, and an error unless the member has a leader.
 // It waits for an ordinary election, but leaves half of the timeout for the download.
-func awaitLeader(ctx context.Context, s *session, c *clientv3.Client) (size int64, err error) {
+func awaitLeader(ctx context.Context, s *session, c *clientv3.Client) (size int64, hasWaited bool, err error) {
 	maintenance := pb.NewMaintenanceClient(c.ActiveConnection()) // c.Status would open another connection.
 	wait := clock.Backoff{Delay: 100 * time.Millisecond, Limit: min(s.Timeout/2, electionWait)}
 	err = wait.Retry(ctx, func(time.Duration) (bool, error) {
@@ -203,9 +204,10 @@ func awaitLeader(ctx context.Context, s *session, c *clientv3.Client) (size int6
 		}
 		size = status.GetDbSize()
 		if status.GetLeader() == 0 {
+			hasWaited = true
 			return true, fmt.Errorf("the member at %s has no leader", s.Spec.Endpoints[0])
 		}
 		return false, nil
 	})
-	return size, err
+	return size, hasWaited, err
 }

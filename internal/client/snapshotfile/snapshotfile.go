@@ -27,8 +27,9 @@ type Options struct {
 	Tee      io.Writer // if not nil, receives a copy of the downloaded bytes
 	Logger   *zap.Logger
 
-	// ExpectedSize returns the total for StartProgress, or 0 if the size is unknown.
-	ExpectedSize func() int64
+	// Inspect is called once the member has begun a snapshot. It returns the total for StartProgress, or 0 if that
+	// is unknown, and whether the snapshot is outdated and must be requested again.
+	Inspect func() (size int64, isOutdated bool)
 	// StartProgress is called when the transfer begins.
 	StartProgress func(total int64) Progress
 }
@@ -74,10 +75,16 @@ func Save(ctx context.Context, o Options, c *clientv3.Client, path string) (serv
 // downloadSnapshot streams a snapshot to a writer and verifies its checksum.
 func downloadSnapshot(ctx context.Context, o Options, c *clientv3.Client, to io.Writer) (server string, err error) {
 	start := time.Now()
-	expected := o.ExpectedSize()
 	resp, err := c.SnapshotWithVersion(ctx)
 	if err != nil {
 		return "", err
+	}
+	expected, isOutdated := o.Inspect()
+	if isOutdated {
+		resp.Snapshot.Close()
+		if resp, err = c.SnapshotWithVersion(ctx); err != nil {
+			return "", err
+		}
 	}
 	defer resp.Snapshot.Close()
 	o.Logger.Info("fetching snapshot", zap.String("endpoint", o.Endpoint))

@@ -72,7 +72,7 @@ func TestSnapshotIsPrivateEvenIfItReplacesAPublicFile(t *testing.T) {
 	testkit.Must(t, os.Chmod(path, 0o644))
 	o := Options{
 		Logger:        zap.NewNop(),
-		ExpectedSize:  func() int64 { return 0 },
+		Inspect:       func() (int64, bool) { return 0, false },
 		StartProgress: func(int64) Progress { return noProgress{io.Discard} },
 	}
 	testkit.Value(Save(t.Context(), o, &clientv3.Client{Maintenance: blankSnapshot{}}, path))(t)

@@ -215,7 +215,7 @@ func sameMembers(a, b []member.Member) bool {
 // saveSnapshot saves a snapshot of the local member.
 func (cc *clusterClient) saveSnapshot(ctx context.Context, c Console, path string) error {
 	_, err := snapshotfile.Save(ctx, snapshotfile.Options{
-		Logger: zap.NewNop(), ExpectedSize: func() int64 { return 0 },
+		Logger: zap.NewNop(), Inspect: func() (int64, bool) { return 0, false },
 		StartProgress: func(int64) snapshotfile.Progress { return &downloadProgress{console: c, printed: time.Now()} },
 	}, cc.client, path)
 	return err
