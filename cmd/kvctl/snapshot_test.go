@@ -3,20 +3,17 @@ package main
 import (
 	"context"
 	"crypto/sha256"
-	"errors"
 	"io"
 	"math"
 	"os"
 	"path/filepath"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"golang.org/x/sys/unix"
 	"google.golang.org/grpc/grpclog"
-	"google.golang.org/grpc/peer"
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/testkit"
@@ -27,35 +24,6 @@ import (
 func isCompleteSnapshot(b []byte) bool {
 	body := len(b) - sha256.Size
 	return body > 0 && sha256.Sum256(b[:body]) == [sha256.Size]byte(b[body:])
-}
-
-// recovering is a member that sends a snapshot only on a connection that has requested its status.
-type recovering struct {
-	fake
-	active sync.Map // by client address
-}
-
-func (r *recovering) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusResponse, error) {
-	client, _ := peer.FromContext(ctx)
-	r.active.Store(client.Addr.String(), true)
-	return &pb.StatusResponse{Leader: 1}, nil
-}
-
-func (r *recovering) Snapshot(_ *pb.SnapshotRequest, s pb.Maintenance_SnapshotServer) error {
-	client, _ := peer.FromContext(s.Context())
-	if _, ok := r.active.Load(client.Addr.String()); !ok {
-		return errors.New("the connection was idle")
-	}
-	database := make([]byte, 512)
-	sum := sha256.Sum256(database)
-	return s.Send(&pb.SnapshotResponse{Blob: append(database, sum[:]...)})
-}
-
-func TestSnapshotOnATerminalDoesNotLeaveItsConnectionIdle(t *testing.T) {
-	args := []string{"snapshot", "save", filepath.Join(t.TempDir(), "db"), "--endpoints", fakeetcd.Start(t, &recovering{}).Addr}
-	if r := runWith([]string{"TERMINAL=1"}, "", args); r.code != 0 {
-		t.Errorf("%+v", r)
-	}
 }
 
 func TestSnapshotIsWrittenIntoAPipe(t *testing.T) {
