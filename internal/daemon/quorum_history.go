@@ -112,7 +112,7 @@ func (r *removalReports) keepPeriods(ctx context.Context) error {
 		r.mu.Lock()
 		all := r.quorum.periods()
 		r.mu.Unlock()
-		if slices.Equal(all, saved) || len(r.cluster.replica.View().Members.Members()) < 2 { // Nobody reports a single member.
+		if slices.Equal(all, saved) || len(r.cluster.replica.View().Members.Members()) < 2 { // A single member gets no removal report.
 			return
 		}
 		err := writeQuorumPeriods(r.periodsFile, all)

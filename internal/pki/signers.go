@@ -76,7 +76,7 @@ func (r *Renewal) replicateKeys(ctx context.Context, all []member.Member) (k *ke
 			return k, nil, fmt.Errorf("member %s has newer CA keys and has not sent them to this member yet", m.Name)
 		}
 	}
-	// A removed member could send a change to nobody, and would then keep its keys because they are the newest.
+	// A removed member cannot replicate a change, and would then keep its keys because they are the newest.
 	if !slices.ContainsFunc(all, func(m member.Member) bool { return m.ID == r.Self }) {
 		return k, nil, errors.New("this host's member is not in the cluster")
 	}

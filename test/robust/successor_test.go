@@ -141,7 +141,7 @@ func (h *managed) awaitStatus(texts ...string) (output string) {
 }
 
 // watchThrough opens a watch that has seen a write through the first host. The function that it returns waits until
-// the watch is told to read again.
+// the watch is canceled as compacted.
 func watchThrough(t *testing.T, hosts ...*managed) (wantReset func()) {
 	t.Helper()
 	var endpoints []string
