@@ -129,10 +129,12 @@ func TestHealthChecksCauseNoWarning(t *testing.T) {
 		Log:      slog.New(slog.NewTextHandler(&logged, nil)),
 		Rejected: func() { rejected <- struct{}{} },
 	}))[0]
+	// A connection that is closed while it waits in the kernel gets no handshake, and so is not rejected.
+	testkit.Eventually(t, "the port accepts", port.Listener.(*tlsListener).Listener.(*limitListener).emptied.Load)
 	for _, linger := range []int{-1, 0} { // 0 causes a reset.
 		conn := dial(t, port).(*net.TCPConn)
 		testkit.Must(t, errors.Join(conn.SetLinger(linger), conn.Close()))
-		<-rejected
+		testkit.Receive(t, "the rejection", rejected)
 	}
 	port.Close()
 	if logged.String() != "" {
