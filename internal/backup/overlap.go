@@ -13,6 +13,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/backup/target"
+	"kvd/internal/state/mvcc"
 	"kvd/internal/storage/entries"
 )
 
@@ -45,16 +46,12 @@ func (g *Generation) Span() (Span, bool) {
 	return Span{g.Name, first.Time, end.Time, first.Revision, end.Revision}, true
 }
 
-// minJump is the lead in revisions that shows a recovery or a restore. Those skip a billion revisions or more, unless
-// they closely follow another one. The earlier cluster may have used some of them since.
-const minJump = 500_000_000
-
 // Supersedes reports whether g was written by a successor of the cluster that wrote a newer generation. That cluster
 // has then returned with its old data. Like an overlap, this does not show which of the two the operator has kept.
 func (g *Generation) Supersedes(newer *Generation) bool {
 	own, _ := g.Span()
 	other, ok := newer.Span()
-	return ok && own.ToRevision-other.ToRevision >= minJump
+	return ok && mvcc.IsFromSuccessor(own.ToRevision, other.ToRevision)
 }
 
 // Overlap is a pair of generations that were written at the same time, by a cluster and a copy of

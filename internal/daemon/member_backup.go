@@ -30,7 +30,6 @@ func (m *memberRole) newBackup() (*ship.Sender, error) {
 	}
 	m.space.children = newChildRunner(cmp.Or(m.in.Root, "/"), m.settings.limit, m.opened.Store, m.replica.View)
 	machine := m.settings.machineOptions()
-	layout := identityOptions(m.config)
 	options := ship.Options{
 		Keys:         keys,
 		KeyFile:      c.KeyFile,
@@ -38,7 +37,6 @@ func (m *memberRole) newBackup() (*ship.Sender, error) {
 		Verify:       m.backupVerifier(),
 		MinLeaseTTL:  machine.MinLeaseTTL,
 		MaxLearners:  machine.MaxLearners,
-		Dir:          layout.Paths().Own,
 		Forced:       m.opened.Forced(),
 		SegmentBytes: m.settings.backupSegmentBytes(),
 	}
@@ -62,6 +60,16 @@ func (m *memberRole) newBackup() (*ship.Sender, error) {
 		return sender.Delivered()
 	})
 	return sender, nil
+}
+
+// runBackup runs the sender once the member has caught up. Before that, a new cluster may not have its bootstrap time.
+func (m *memberRole) runBackup(ctx context.Context) error {
+	select {
+	case <-m.caughtUp:
+		return m.backup.Run(ctx)
+	case <-ctx.Done():
+		return nil
+	}
 }
 
 // checkNoPeerEncrypts returns an error if a connected member has backup-key-file. This member has then

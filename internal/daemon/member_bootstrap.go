@@ -7,26 +7,22 @@ import (
 	"time"
 
 	"kvd/internal/backup"
-	"kvd/internal/backup/ship"
 	"kvd/internal/backup/target"
-	"kvd/internal/storage/datadir"
 )
 
 // backupProbeTimeout is how long the first start of an initial member waits for each backup target.
 const backupProbeTimeout = 5 * time.Second
 
 // checkBootstrap can reject the first start of an initial member. A backup shows that the cluster has existed, so
-// a member without data has lost it, unless it merely starts later than the others. Unless every target is
-// seen to be empty, the sender must repeat the check before it uploads.
+// a member without data has lost it, unless it merely starts later than the others. A cluster that gets past
+// this check still cannot upload to that backup, which began before the cluster's bootstrap time.
 func (m *memberRole) checkBootstrap(ctx context.Context, isLate func() bool) error {
 	if err := m.checkRootPassword(); err != nil {
 		return err
 	}
-	allEmpty := true
 	for _, url := range m.config.Backup.Targets {
 		name := target.DisplayURL(url)
 		exists, err := probeBackup(ctx, url)
-		allEmpty = allEmpty && err == nil && !exists
 		switch {
 		case ctx.Err() != nil:
 			return ctx.Err()
@@ -35,7 +31,7 @@ func (m *memberRole) checkBootstrap(ctx context.Context, isLate func() bool) err
 				"target", name, "error", err)
 		case !exists:
 		case isLate(): // Ask after the listing, because members that start together may have uploaded meanwhile.
-			return m.markBackupUnchecked()
+			return nil
 		default:
 			return &ConfigError{fmt.Errorf("this member has no data and would bootstrap an empty cluster, but %s already holds a backup; "+
 				"if other members still have their data, start them first; "+
@@ -43,22 +39,6 @@ func (m *memberRole) checkBootstrap(ctx context.Context, isLate func() bool) err
 				"a new cluster needs its own prefix: set backup to another location, such as %s, or move the old backup away",
 				name, target.SiblingURL(url))}
 		}
-	}
-	if allEmpty {
-		return nil
-	}
-	return m.markBackupUnchecked()
-}
-
-// markBackupUnchecked runs before the WAL is created, so that no crash can leave a member without the mark.
-func (m *memberRole) markBackupUnchecked() error {
-	layout := identityOptions(m.config)
-	dir := layout.Paths().Own
-	if err := datadir.MkdirAllOwn(dir); err != nil {
-		return fmt.Errorf("create the data directory: %w", err)
-	}
-	if err := ship.MarkUnchecked(dir); err != nil {
-		return fmt.Errorf("record that the backup target was not checked: %w", err)
 	}
 	return nil
 }

@@ -201,7 +201,7 @@ func (m *memberRole) serve(ctx context.Context, rejoins *autorejoin.Helper) erro
 		return nil
 	})
 	if m.backup != nil {
-		m.services.start("backup", m.backup.Run)
+		m.services.start("backup", m.runBackup)
 	}
 	c := m.config
 	m.logger.Info("now serving peer/client/metrics", "local-member-id", m.opened.ID.String(),

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/membershippb"
@@ -126,7 +127,24 @@ func (m *Machine) setStorageVersion(v member.Version) {
 	m.batch.Put(store.Meta, []byte(StorageVersion), []byte(v.String()))
 }
 
+// fieldPublishTime is a kvd extension field of ClusterMemberAttrSetRequest, which etcd ignores. It holds the proposer's
+// Unix time. The first publication in a cluster without data makes that the cluster's bootstrap time.
+const fieldPublishTime = 52379
+
+// NewPublication returns the request with which a member publishes its name and client URLs at the given time.
+func NewPublication(id member.ID, name string, clientURLs []string, now time.Time) *Request {
+	r := &membershippb.ClusterMemberAttrSetRequest{
+		Member_ID: uint64(id), MemberAttributes: &membershippb.Attributes{Name: name, ClientUrls: clientURLs},
+	}
+	r.ProtoReflect().SetUnknown(wire.AppendInt(nil, fieldPublishTime, uint64(now.Unix())))
+	return &Request{ClusterMemberAttrSet: r}
+}
+
 func (m *Machine) setAttributes(index uint64, r *membershippb.ClusterMemberAttrSetRequest) Outcome {
+	isFirst := m.keys.Revision() == 1 && !slices.ContainsFunc(m.members.Members(), member.Member.HasRun)
+	if seconds := wire.Find(r.ProtoReflect().GetUnknown(), fieldPublishTime).Uint; isFirst && seconds != 0 {
+		m.members.SetBootstrapTime(time.Unix(int64(seconds), 0).UTC(), m.batch)
+	}
 	a := r.GetMemberAttributes()
 	err := m.members.SetAttributes(member.ID(r.Member_ID), a.GetName(), a.GetClientUrls(), m.batch)
 	switch {

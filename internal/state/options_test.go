@@ -6,6 +6,7 @@ import (
 	"reflect"
 	"slices"
 	"testing"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/membershippb"
@@ -124,5 +125,37 @@ func TestUnknownCommandIsFatal(t *testing.T) {
 	out := applyNext(t, m, Entry{Request: &Request{}})
 	if !errors.As(out.Fatal, new(*UnknownCommandError)) {
 		t.Errorf("got %+v", out)
+	}
+}
+
+func TestOnlyTheFirstPublicationWithoutDataSetsTheBootstrapTime(t *testing.T) {
+	first := time.Date(2027, 1, 2, 3, 4, 5, 0, time.UTC)
+	publish := func(id member.ID, at time.Time) Entry {
+		encoded := testkit.Value(Encode(NewPublication(id, "name", []string{"http://host:2379"}, at), nil))(t)
+		r, _, err := Decode(encoded)
+		testkit.Must(t, err)
+		return Entry{Request: r}
+	}
+	byEtcd := publish(1, first)
+	byEtcd.Request.ClusterMemberAttrSet.ProtoReflect().SetUnknown(nil)
+	for name, c := range map[string]struct {
+		before Entry
+		want   time.Time
+	}{
+		"a new cluster":        {publish(1, first.Add(time.Millisecond)), first},
+		"etcd published first": {byEtcd, time.Time{}},
+		"restored data":        {Entry{Request: &Request{Put: &pb.PutRequest{Key: []byte("key")}}}, time.Time{}},
+	} {
+		disk := memstore.New()
+		m := loadWith(t, disk, Options{})
+		for _, e := range []Entry{addLearner(1, 2), addLearner(2, 2), c.before, publish(2, first.Add(time.Hour))} {
+			applyNext(t, m, e)
+		}
+		testkit.Must(t, disk.Commit(store.ConsistentIndex{Index: 4, Term: 1}, m.TakeBatch()))
+		for _, v := range []*View{m.View(), loadWith(t, disk, Options{}).View()} {
+			if got := v.Members.BootstrapTime(); !got.Equal(c.want) {
+				t.Errorf("%s: the bootstrap time is %s, want %s", name, got, c.want)
+			}
+		}
 	}
 }

@@ -1,11 +1,15 @@
 package robust
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
+
+	"golang.org/x/sys/unix"
 
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
@@ -18,6 +22,61 @@ func countGenerations(t *testing.T, dir string) int {
 	return len(testkit.Value(filepath.Glob(filepath.Join(dir, "0*")))(t))
 }
 
+// backUpNoise returns a revision that the backup has reached. It also waits until the second in which the target
+// was claimed has passed, because bootstrap times are in seconds.
+func backUpNoise(t *testing.T, m *oracle.Member, dir string) (revision int64) {
+	t.Helper()
+	revision = putNoise(t, m, 5, 10)
+	waitBackup(t, nil, "file://"+dir, revision)
+	claimed := time.Now().Unix()
+	testkit.Eventually(t, "the next second", func() bool { return time.Now().Unix() > claimed })
+	return revision
+}
+
+// wantStall waits until the member has declined to upload, and checks that the backup still ends at the revision.
+func wantStall(t *testing.T, m *oracle.Member, dir string, revision int64) {
+	t.Helper()
+	testkit.Eventually(t, "the backup stalls", func() bool { return strings.Contains(m.Log(), notThisClusters) })
+	if got := testkit.Value(previewed(t, nil, "file://"+dir))(t); got.Revision != revision {
+		t.Errorf("the backup ends at revision %d, want %d", got.Revision, revision)
+	}
+}
+
+func TestEmptiedMemberDoesNotUploadOverABackupThatItGetsLater(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{Args: []string{"--backup=file://" + dir}})
+	revision := backUpNoise(t, m, dir)
+	m.Stop()
+	testkit.Must(t, os.RemoveAll(m.DataDir))
+	m.Args = append(m.Args, "--backup=")
+	m.Restart()
+	putNoise(t, m, 20, 10)
+	m.Stop()
+	m.Args = m.Args[:len(m.Args)-1]
+	m.Restart()
+	wantStall(t, m, dir, revision)
+}
+
+// The file system is mounted while the emptied member uploads to its mount point.
+func TestEmptiedMemberDoesNotUploadOverABackupThatIsMountedLater(t *testing.T) {
+	t.Parallel()
+	testkit.Slow(t)
+	dir := filepath.Join(t.TempDir(), "target")
+	testkit.Must(t, os.Mkdir(dir, 0o700))
+	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{Args: []string{"--backup=file://" + dir}})
+	revision := backUpNoise(t, m, dir)
+	m.Stop()
+	testkit.Must(t, errors.Join(os.RemoveAll(m.DataDir), os.Rename(dir, dir+"-away"), os.Mkdir(dir, 0o700)))
+	m.Restart()
+	backUpNoise(t, m, dir)
+	testkit.Must(t, unix.Renameat2(unix.AT_FDCWD, dir+"-away", unix.AT_FDCWD, dir, unix.RENAME_EXCHANGE))
+	putNoise(t, m, 20, 10)
+	m.Stop()
+	m.Restart()
+	wantStall(t, m, dir, revision)
+}
+
 // The last member starts late, and can see the backup then.
 func TestEmptiedClusterDoesNotUploadOverABackupThatWasUnreachable(t *testing.T) {
 	t.Parallel()
@@ -25,8 +84,7 @@ func TestEmptiedClusterDoesNotUploadOverABackupThatWasUnreachable(t *testing.T) 
 	dir := t.TempDir()
 	target := "file://" + dir
 	c := newCluster(t, oracle.ClusterOptions{Size: 3, Args: []string{"--backup=" + target}})
-	revision := putNoise(t, c.Members[0], 5, 10)
-	waitBackup(t, nil, target, revision)
+	revision := backUpNoise(t, c.Members[0], dir)
 	c.Kill(0, 1, 2)
 	generations := countGenerations(t, dir)
 	for _, m := range c.Members {
@@ -51,9 +109,9 @@ func TestEmptiedClusterDoesNotUploadOverABackupThatWasUnreachable(t *testing.T) 
 			return strings.Contains(m.Log(), notThisClusters)
 		})
 	}
-	if got := testkit.Value(previewed(t, nil, target))(t); got.Revision != revision {
-		t.Errorf("the backup ends at revision %d, want %d", got.Revision, revision)
-	}
+	added := c.AddMember(oracle.Kvd(t), oracle.Options{Args: []string{"--backup=" + target}})
+	c.MoveLeader(3)
+	wantStall(t, added, dir, revision)
 
 	testkit.Must(t, os.Rename(dir, dir+"-away"))
 	testkit.Must(t, os.Mkdir(dir, 0o700))
@@ -69,11 +127,8 @@ func TestFollowerKeepsItsBackupThatWasUnreachableAtFirst(t *testing.T) {
 	c := newCluster(t, oracle.ClusterOptions{Size: 3, Args: []string{"--backup=" + target}})
 	leader := c.AgreedLeader(0, 1, 2)
 	follower := c.Members[(leader+1)%3]
-	mark := filepath.Join(follower.DataDir, "member", "kvd", "backup-unchecked")
-	testkit.Value(os.Stat(mark))(t)
 	testkit.Must(t, os.Mkdir(dir, 0o700))
 	waitBackup(t, nil, target, putNoise(t, follower, 1, 10))
-	testkit.Eventually(t, "the follower has checked the target", func() bool { _, err := os.Stat(mark); return err != nil })
 	follower.Stop()
 	waitBackup(t, nil, target, putNoise(t, c.Members[leader], 1, 10))
 	c.Kill(c.Others((leader + 1) % 3)...)

@@ -3,6 +3,7 @@ package robust
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"maps"
 	"math/rand/v2"
@@ -275,14 +276,13 @@ func TestBackupListShowsTheOldestGenerationFirst(t *testing.T) {
 		})
 	}
 	awaitSnapshot("000001-")
-	testkit.Value(m.Client().Put(t.Context(), "key", "value"))(t)
 	m.Stop()
-	testkit.Must(t, os.RemoveAll(m.DataDir))     // A new log starts a new generation.
-	testkit.Must(t, os.Rename(dir, dir+"-away")) // The member would reject a backup that it can see.
+	earlier := t.TempDir()
+	testkit.Must(t, os.CopyFS(earlier, os.DirFS(m.DataDir)))
 	m.Restart()
+	waitBackup(t, nil, "file://"+dir, putNoise(t, m, 5, 10))
 	m.Stop()
-	testkit.Must(t, os.Remove(filepath.Join(m.DataDir, "member", "kvd", "backup-unchecked")))
-	testkit.Must(t, os.Rename(dir+"-away", dir))
+	testkit.Must(t, errors.Join(os.RemoveAll(m.DataDir), os.Rename(earlier, m.DataDir))) // A rollback starts a new generation.
 	m.Restart()
 	awaitSnapshot("000002-")
 	for _, format := range []string{"simple", "json"} {

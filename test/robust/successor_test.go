@@ -399,31 +399,49 @@ func TestARestoreStopsForNewerWritesAndExpires(t *testing.T) {
 	}
 }
 
-func TestARepeatedRestoreKeepsTheWritesOfASuccessorWithoutABackup(t *testing.T) {
+func TestARestoreKeepsTheWritesOfASuccessorWithoutABackup(t *testing.T) {
 	t.Parallel()
-	target := "file://" + t.TempDir()
-	setting := fmt.Sprintf("backup = [%q]", target)
-	hosts := newStaticHosts(t, nil, []string{"one", "two"}, setting)
-	one, two := hosts[0], hosts[1]
-	startHosts(hosts...)
-	waitBackup(t, nil, target, one.putKey("early"))
-	killHosts(hosts...)
-	for _, h := range hosts {
-		h.loseMember()
-		testkit.Must(t, os.WriteFile(h.ConfigFile, []byte(strings.Replace(testkit.Read(t, h.ConfigFile), setting, "", 1)), 0o600))
-	}
-	one.KvdCluster("recover", "--from="+target)
-	startHosts(one)
-	two.rejoinStatic(one)
-	one.awaitStatus("2 of 2 voters")
-	one.putKey("late")
-	killHosts(hosts...)
-	for _, h := range hosts {
-		said, err := h.TryKvdCluster("recover", "--from="+target)
-		if err == nil {
-			t.Fatalf("the restore has not stopped on %s:\n%s", h.Name, said)
-		}
-		testkit.Contains(t, said, "nothing was changed", "has not continued the backup", "--replace=")
+	for _, isManual := range []bool{false, true} {
+		t.Run(fmt.Sprint("manual=", isManual), func(t *testing.T) {
+			t.Parallel()
+			target := "file://" + t.TempDir()
+			setting := fmt.Sprintf("backup = [%q]", target)
+			hosts := newStaticHosts(t, nil, []string{"one", "two"}, setting)
+			one, two := hosts[0], hosts[1]
+			startHosts(hosts...)
+			waitBackup(t, nil, target, one.putKey("early"))
+			snapshot := one.saveSnapshot()
+			killHosts(hosts...)
+			for _, h := range hosts {
+				h.loseMember()
+				testkit.Must(t, os.WriteFile(h.ConfigFile, []byte(strings.Replace(testkit.Read(t, h.ConfigFile), setting, "", 1)), 0o600))
+			}
+			if isManual {
+				one.restoreManually(snapshot, one.staticURL(one.PeerPort))
+			} else {
+				one.KvdCluster("recover", "--from="+target)
+			}
+			startHosts(one)
+			two.rejoinStatic(one)
+			one.awaitStatus("2 of 2 voters")
+			one.putKey("late")
+			killHosts(hosts...)
+			wantRejected := func(h *managed, holder string) {
+				t.Helper()
+				said, err := h.TryKvdCluster("recover", "--from="+target)
+				if err == nil {
+					t.Fatalf("the restore has not stopped on %s:\n%s", h.Name, said)
+				}
+				testkit.Contains(t, said, "nothing was changed", holder, "has newer writes", "--revision")
+			}
+			wantRejected(one, "this host")
+			wantRejected(two, "this host")
+
+			two.loseMember()
+			one.Launch()
+			testkit.Eventually(t, "the peer port is open", func() bool { return strings.Contains(one.Log(), "now serving peer") })
+			wantRejected(two, one.staticURL(one.PeerPort))
+		})
 	}
 }
 

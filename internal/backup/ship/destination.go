@@ -111,6 +111,14 @@ func (d *destination) succeeds(cluster string) bool {
 	return err == nil && d.member.Replica != nil && d.member.Replica.View().Members.Succeeds(member.ClusterID(id))
 }
 
+// bootstrapTime returns when this cluster began without data, or the zero time if that is unknown.
+func (d *destination) bootstrapTime() time.Time {
+	if d.member.Replica == nil {
+		return time.Time{}
+	}
+	return d.member.Replica.View().Members.BootstrapTime()
+}
+
 // checkOwner returns an error unless this cluster may write to a target. hostID is the result of hostIDOf.
 func (d *destination) checkOwner(id backup.Identity, hostID string) error {
 	switch {
@@ -119,6 +127,13 @@ func (d *destination) checkOwner(id backup.Identity, hostID string) error {
 			"a new cluster or a copy needs its own prefix: "+
 			"set backup to another location, such as %s, and restart the members one at a time",
 			d.name, id.Cluster, d.cluster, target.SiblingURL(d.url))}
+	case id.Cluster == d.cluster && id.Created.Before(d.bootstrapTime()):
+		return foreignTargetError{fmt.Errorf("%s holds a backup that this cluster has not written, "+
+			"because the cluster was bootstrapped without data at %s, after that backup had begun; "+
+			"if the data was lost, stop all members and run \"kvd cluster recover --from\" with that target; "+
+			"to keep this cluster, move the old backup away, "+
+			"or set backup to another location, such as %s, and restart the members one at a time",
+			d.name, d.bootstrapTime().Format(time.RFC3339), target.SiblingURL(d.url))}
 	case hostID != "" && id.HostID != "" && id.HostID != hostID: // On localhost, a successor cannot be told from a copy.
 		return foreignTargetError{fmt.Errorf("%s holds the backups of another machine's cluster (%s), "+
 			"which has a single member on localhost like this one; "+
@@ -139,13 +154,11 @@ func (d *destination) owner(ctx context.Context, hostID string) (backup.Identity
 		return id, err
 	}
 	newest, err := backup.PeekNewest(ctx, d.archive, d.archive.Keys)
-	id = backup.Identity{
-		Format: backup.FormatVersion, Cluster: cmp.Or(newest.Cluster, d.archive.Cluster), Created: time.Now().UTC().Truncate(time.Second),
-	}
+	id = backup.Identity{Format: backup.FormatVersion, Cluster: cmp.Or(newest.Cluster, d.archive.Cluster), Created: d.claimTime(newest)}
 	if id.Cluster == d.cluster {
 		id.HostID = hostID
 	}
-	if err != nil || archived || id.Cluster != d.cluster && !d.succeeds(id.Cluster) {
+	if err != nil || archived || d.checkOwner(id, hostID) != nil {
 		return id, err
 	}
 	text, err := json.Marshal(id)
@@ -156,6 +169,19 @@ func (d *destination) owner(ctx context.Context, hostID string) (backup.Identity
 		return id, fmt.Errorf("write %s: %w", backup.IdentityName, err)
 	}
 	return backup.ReadIdentity(ctx, d.archive) // another cluster may have claimed the target first
+}
+
+// claimTime returns the time of a new identity. newest is the header of the target's newest object, if there is one.
+// The claim of an unused target never precedes the bootstrap, even if this host's clock is behind.
+func (d *destination) claimTime(newest backup.Header) time.Time {
+	bootstrapped := d.bootstrapTime()
+	if last, ok := backup.ParseName(newest.Name); ok && last.Time.Before(bootstrapped) {
+		return last.Time.UTC().Truncate(time.Second)
+	}
+	if now := time.Now().UTC().Truncate(time.Second); now.After(bootstrapped) {
+		return now
+	}
+	return bootstrapped
 }
 
 // hostIDOf returns an identifier of this host if the cluster's only member is on localhost. Cluster

@@ -42,7 +42,7 @@ const (
 // ticks once per TimestampInterval and is in one of three states:
 //
 //   - Idle. The member is not the leader, or has not yet applied an entry of its term. The stream
-//     only records timestamps, which it needs if it becomes the leader, and runs checkOrigin.
+//     only records timestamps, which it needs if it becomes the leader.
 //   - Opening. The member is the leader but has no session. The stream claims the target, and then
 //     resumes the newest generation or starts a new one with a snapshot.
 //   - Sending. A session uploads a segment every Interval. It also runs snapshot uploads, merges,
@@ -63,8 +63,8 @@ const (
 //     memory or latency. Delivered tells the member which entries to retain.
 //
 // The stream's goroutine owns the stream and its session. Background tasks work on copies of the
-// destination and return results that the session polls. Only the timeline, the ledger, the
-// unchecked targets and the delivered index are shared between goroutines.
+// destination and return results that the session polls. Only the timeline, the ledger and
+// the delivered index are shared between goroutines.
 type Sender struct {
 	streams []*stream
 }
@@ -73,10 +73,6 @@ type Sender struct {
 func New(urls []string, o Options, d Dependencies) (*Sender, error) {
 	o.complete()
 	metrics := newMetrics(d.Registry, o.Verify != nil)
-	unchecked, err := loadUnchecked(o.Dir, urls)
-	if err != nil {
-		return nil, fmt.Errorf("backup: %w", err)
-	}
 	s := &Sender{}
 	for _, url := range urls {
 		to, err := newDestination(url, d.Cluster.String(), o, metrics, d.Logger.With("target", target.DisplayURL(url)))
@@ -86,7 +82,7 @@ func New(urls []string, o Options, d Dependencies) (*Sender, error) {
 		to.member = d
 		s.streams = append(s.streams, &stream{
 			destination: to, timeline: newTimeline(d.Replica, o.TimestampInterval),
-			faults: faults{metrics: to.metrics, log: to.log}, unchecked: unchecked,
+			faults: faults{metrics: to.metrics, log: to.log},
 		})
 	}
 	return s, nil
@@ -132,10 +128,6 @@ type stream struct {
 	hadSession    bool      // a session of this process has been opened
 	hadSnapshot   bool      // an earlier session of this process saw a snapshot at the target
 	due           time.Time // when the next segment is due
-
-	unchecked       *uncheckedTargets // shared by all streams
-	nextOriginCheck time.Time
-	originPause     time.Duration
 
 	failures     int // consecutive failures
 	retry        time.Time
@@ -238,7 +230,6 @@ func (s *stream) work(ctx context.Context, final, paused bool) error {
 		s.endSession()
 		s.faults.reset() // the next leader runs its own audits
 		s.restartReason = ""
-		s.checkOriginAsFollower(ctx)
 		return nil
 	}
 	if s.session != nil {
@@ -329,9 +320,6 @@ func (s *stream) startSession(ctx context.Context, term uint64) (err error) {
 		return err
 	}
 	s.archive.Cluster = owner
-	if err := s.checkOrigin(ctx); err != nil {
-		return err
-	}
 	all, err := backup.GenerationsAt(ctx, s.archive)
 	if err != nil {
 		return err

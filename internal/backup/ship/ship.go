@@ -36,7 +36,6 @@ type Options struct {
 	TimestampInterval time.Duration // resolution of points in time; 1 s
 	VerifyRetry       time.Duration // minimum time between verifications, and maximum backoff; 1 h
 
-	Dir       string         // the member's directory for MarkUnchecked; may be empty
 	Forced    bool           // this start has removed the other members, so the first session starts a new generation
 	Retention Retention      // the zero value removes nothing
 	Repairs   *RepairLimiter // shared by successive Recorders; a new one for each target

@@ -165,6 +165,60 @@ func TestRaisedRevisionStartsANewGeneration(t *testing.T) {
 	})
 }
 
+func TestTheFirstOfTwoCloseSuccessorsIsNotRestoredWithoutAChoice(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d, dir := newRealisticDataDir(t), t.TempDir()
+		d.start(t).backUpAndStop(dir, "before")
+		first := d.image(t)
+		first.rewrite(t, func(rows *store.Batch) { mvcc.RaiseRevision(raisedRevision, rows) })
+		d.rewrite(t, func(rows *store.Batch) { mvcc.RaiseRevision(raisedRevision+6_000_000, rows) }) // a minute later
+		d.start(t).backUpAndStop(dir, "second")
+		first.start(t).backUpAndStop(dir, "first")
+		_, err := restore.NewPlan(t.Context(), backuptest.History(t, dir), backup.PointInTime{})
+		if e, ok := errors.AsType[*backup.OverlapError](err); !ok || !e.Superseded {
+			t.Errorf("%v, want a choice of generations", err)
+		}
+	})
+}
+
+// startBootstrappedAt starts a cluster that has the given bootstrap time.
+func (d *dataDir) startBootstrappedAt(t *testing.T, at time.Time) *node {
+	d.start(t).Stop()
+	d.rewrite(t, func(rows *store.Batch) {
+		rows.Put(store.Meta, []byte(store.BootstrapTimeKey), []byte(at.Format(time.RFC3339)))
+	})
+	return d.start(t)
+}
+
+func TestAClusterDoesNotUploadToABackupThatPrecedesItsBootstrap(t *testing.T) {
+	for _, hasIdentity := range []bool{true, false} { // A lifecycle rule removes the identity first.
+		synctest.Test(t, func(t *testing.T) {
+			dir := t.TempDir()
+			newRealisticDataDir(t).start(t).backUpAndStop(dir, "before")
+			if !hasIdentity {
+				testkit.Must(t, os.Remove(filepath.Join(dir, backup.IdentityName)))
+			}
+			advance(time.Minute)
+			w, _ := newRealisticDataDir(t).startBootstrappedAt(t, time.Now()).backUpAndStop(dir, "emptied")
+			got := restored(t, backuptest.History(t, dir), backup.PointInTime{})
+			if got != "before" || w.logs.Count("holds a backup that this cluster has not written") == 0 {
+				t.Errorf("with an identity: %t; the backup has %q, and the log is\n%s", hasIdentity, got, w.logs)
+			}
+		})
+	}
+}
+
+func TestALeaderWhoseClockIsBehindTheBootstrapKeepsItsTarget(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d, dir := newRealisticDataDir(t), t.TempDir()
+		d.startBootstrappedAt(t, time.Now().Add(time.Hour)).backUpAndStop(dir, "first")
+		d.start(t).backUpAndStop(dir, "second")
+		if got := restored(t, backuptest.History(t, dir), backup.PointInTime{}); got != "second" {
+			t.Errorf("the backup has %q", got)
+		}
+	})
+}
+
 func TestStaleClusterDoesNotExpireItsSuccessor(t *testing.T) {
 	generation := func(number int, revision int64, days ...int) (g backup.Generation) {
 		g.Name = backup.GenerationName(number, 0)

@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"path/filepath"
-	"slices"
 	"strconv"
 	"time"
 
@@ -16,6 +15,7 @@ import (
 	"kvd/internal/replica/bootstrap"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
+	"kvd/internal/state/mvcc"
 	"kvd/internal/storage/offline"
 	"kvd/internal/storage/vfs"
 )
@@ -105,17 +105,24 @@ func (r *restoration) checkSourceUnchanged(ctx context.Context) error {
 // dataHolder is a host that has writes which the source lacks. The zero value means that none is known.
 type dataHolder struct{ host, advice string }
 
-// findNewerData returns the host with the newest data of the source's cluster, if that is newer than the source.
+// findNewerData returns the host with the newest data, if that is newer than the source. The data may belong to the
+// source's cluster, or to a successor that has not continued the backup.
 func (r *restoration) findNewerData(ctx context.Context, f recoveryFacts) (newest dataHolder) {
-	highest := max(r.fetched.LatestRevision, r.localRevision(ctx, f.local))
-	if highest > r.fetched.LatestRevision || r.hasNewerWAL(f.local) {
-		newest.host = "this host"
-	}
-	for _, s := range f.survivors().RunningIn(r.fetched.Cluster) {
-		if revision := r.revisionOf(ctx, s); revision > highest {
-			newest = dataHolder{s.String(), etcdAdvice(s)}
-			highest = revision
+	latest := r.fetched.LatestRevision
+	highest := latest
+	compare := func(holder dataHolder, cluster member.ClusterID, revision int64) {
+		isSuccessor := cluster != r.source.Replace && mvcc.IsFromSuccessor(revision, latest)
+		if revision > highest && (cluster == r.fetched.Cluster || isSuccessor) {
+			newest, highest = holder, revision
 		}
+	}
+	here := dataHolder{host: "this host"}
+	if r.hasNewerWAL(f.local) {
+		newest = here
+	}
+	compare(here, f.local.cluster, r.localRevision(ctx, f.local))
+	for _, s := range f.survivors().Where(survey.Member.IsUp) {
+		compare(dataHolder{s.String(), etcdAdvice(s)}, s.Report.Cluster, r.revisionOf(ctx, s))
 	}
 	return newest
 }
@@ -130,28 +137,12 @@ func (r *restoration) hasNewerWAL(l localState) bool {
 	return found
 }
 
-// hasSuccessorsData reports whether this host has intact data of a cluster that has followed the source's last
-// writer, and that the operator has not given up.
-func (r *restoration) hasSuccessorsData(l localState) bool {
-	if l.cluster == 0 || l.cluster == r.fetched.Cluster || l.cluster == r.source.Replace || l.damage != nil || l.isPending {
-		return false
-	}
-	record, _ := r.data.layout.Paths().ReadRecovery() // Only the host that was restored has one.
-	isRemoved := func(m member.Member) bool { return slices.Contains(l.removed, m.ID) }
-	return record.Restored && record.Kept.Cluster == r.fetched.Cluster || slices.ContainsFunc(r.contents.Members, isRemoved)
-}
-
 // checkNothingNewer returns an error if the backup's cluster has lost quorum, and there is newer data
 // than the backup: on this host, on a running member, or in another backup target of this host.
 func (r *restoration) checkNothingNewer(f recoveryFacts) error {
 	latest := r.fetched.LatestRevision
 	if f.removesOthers() || latest == 0 {
 		return nil
-	}
-	if r.hasSuccessorsData(f.local) {
-		return fmt.Errorf(`nothing was changed: this host's cluster was restored from the backup's cluster, but has not `+
-			`continued the backup; to keep its writes, run "kvd cluster recover" without --from; to discard them, add --replace=%s`,
-			f.local.cluster)
 	}
 	if newer := f.newerData; newer.host != "" {
 		return fmt.Errorf(`nothing was changed: the backup ends at revision %d, but %s has newer writes; `+
@@ -181,11 +172,10 @@ func (s setup) revisionOf(ctx context.Context, other survey.Member) int64 {
 	return hash.Revision
 }
 
-// localRevision returns the revision of this host's data, or 0 unless it is intact and belongs to the
-// source's cluster.
+// localRevision returns the revision of this host's data, or 0 unless it is intact and has been in use.
 func (r *restoration) localRevision(ctx context.Context, l localState) int64 {
 	switch {
-	case l.cluster != r.fetched.Cluster || l.damage != nil:
+	case l.cluster == 0 || l.damage != nil || l.isPending:
 		return 0
 	case l.running:
 		return r.describeSelf(ctx).Report.History.Applied.Revision

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
 
@@ -49,6 +50,7 @@ type membership struct {
 	downgrade Downgrade
 
 	predecessors []ClusterID // the clusters that this one has replaced in restores
+	bootstrapped time.Time   // see View.BootstrapTime
 }
 
 // Load reads the membership, which is empty before the cluster is bootstrapped.
@@ -92,6 +94,11 @@ func Load(r store.Reader) (*Members, error) {
 			return nil, fmt.Errorf("load the cluster's predecessors: %w", err)
 		}
 		loaded.predecessors = append(loaded.predecessors, ClusterID(id))
+	}
+	if v := r.Value(store.Meta, []byte(store.BootstrapTimeKey)); v != nil {
+		if err := loaded.bootstrapped.UnmarshalText(v); err != nil {
+			return nil, fmt.Errorf("load the cluster's bootstrap time: %w", err)
+		}
 	}
 	// the rows are sorted as text, not numerically
 	slices.SortFunc(loaded.members, func(a, b Member) int { return byID(a, b.ID) })
@@ -293,6 +300,14 @@ func (ms *Members) SetDowngrade(d Downgrade, rows *store.Batch) {
 	rows.Put(store.Cluster, []byte(downgradeKey), mustJSON(d))
 }
 
+// SetBootstrapTime records when the cluster began without data.
+func (ms *Members) SetBootstrapTime(t time.Time, rows *store.Batch) {
+	next := *ms.current
+	next.bootstrapped = t
+	ms.current = &next
+	rows.Put(store.Meta, []byte(store.BootstrapTimeKey), []byte(t.Format(time.RFC3339)))
+}
+
 // WritePredecessors replaces the row that names the clusters that a restored cluster replaces. Only a restore
 // writes it, and snapshots carry it to later members.
 func WritePredecessors(ids []ClusterID, rows *store.Batch) {
@@ -350,6 +365,11 @@ func (v View) RemovedIDs() []ID { return v.membership.removed }
 // Predecessors returns the IDs of the clusters that this one has replaced in restores. The caller must not
 // change them.
 func (v View) Predecessors() []ClusterID { return v.membership.predecessors }
+
+// BootstrapTime returns when the cluster began without data, in whole seconds. It tells the cluster from an earlier one
+// that had the same configuration, and therefore the same ID. A recovery or a restore keeps it. It is the zero time if
+// the first member to publish its attributes ran etcd, or kvd 1.15.0 or earlier.
+func (v View) BootstrapTime() time.Time { return v.membership.bootstrapped }
 
 // Succeeds reports whether this cluster has replaced the given one in a restore.
 func (v View) Succeeds(id ClusterID) bool { return slices.Contains(v.membership.predecessors, id) }

@@ -221,3 +221,13 @@ func RaiseRevision(to int64, rows *store.Batch) {
 	rows.Put(store.Key, at, []byte{})
 	rows.Put(store.Meta, []byte(scheduledCompact), at)
 }
+
+// IsFromSuccessor reports whether a revision is so far ahead of the current one that it must come from a cluster whose
+// revision a recovery or a restore has raised.
+func IsFromSuccessor(revision, current int64) bool {
+	const clockStart = 1_000_000_000_000 // Only a recovery or a restore raises a revision that far.
+	if current >= clockStart {
+		return revision-current >= 500_000 // two recoveries that were five seconds apart
+	}
+	return revision-current >= 500_000_000 // half of what a manual restore adds
+}

@@ -104,15 +104,8 @@ func (h *Hub) Watch(spec Spec, sink *Sink, tag any) (*Watcher, error) {
 // isFromAnotherHistory reports whether a client has seen a start revision in a cluster that a recovery or a restore had
 // moved ahead of this one. etcd would wait for that revision, and the client would miss every event until then.
 func isFromAnotherHistory(start, current int64) bool {
-	const (
-		clockStart = 1_000_000_000_000   // Only a recovery or a restore raises a revision that far.
-		never      = 100_000_000_000_000 // No cluster gets there, so the client wants no events.
-	)
-	minJump := int64(500_000_000) // half of what a manual restore adds
-	if current >= clockStart {
-		minJump = 500_000 // two recoveries that were five seconds apart
-	}
-	return start-current >= minJump && start < never
+	const never = 100_000_000_000_000 // No cluster gets there, so the client wants no events.
+	return mvcc.IsFromSuccessor(start, current) && start < never
 }
 
 // Span returns the keys that the watcher watches.

@@ -8,8 +8,11 @@ import (
 	"hash/crc32"
 )
 
+// BootstrapTimeKey is the row of the meta bucket that holds the time of the cluster's bootstrap. etcd does not write it.
+const BootstrapTimeKey = "kvd_bootstrap_time"
+
 // memberRows lists the rows of the meta bucket that may differ between members with the same data.
-var memberRows = [...]string{IndexKey, TermKey, "storageVersion"}
+var memberRows = [...]string{IndexKey, TermKey, "storageVersion", BootstrapTimeKey}
 
 // Hash returns the CRC-32C of the names and rows of all buckets, excluding memberRows. It matches
 // the Hash RPC of etcd's maintenance API.
