@@ -237,6 +237,14 @@ func TestRequestsDifferAsDocumented(t *testing.T) {
 			}
 			return fmt.Sprint("current: ", hash(0) == hash(2))
 		}},
+		{"a watch that starts far ahead", "waits", "compacted", func(t *testing.T, s *served) string {
+			ctx, cancel := context.WithTimeout(t.Context(), responseWait(s.Binary))
+			defer cancel()
+			if r := <-s.client.Watch(ctx, "ahead", clientv3.WithRev(3_000_000_000_000)); r.CompactRevision != 0 {
+				return "compacted"
+			}
+			return "waits"
+		}},
 		{"keys_only", "has lease: false", "has lease: true", func(t *testing.T, s *served) string {
 			mustPut(t, s.client, "leased", "v", clientv3.WithLease(clientv3.LeaseID(s.grant(t))))
 			r := testkit.Value(s.client.Get(t.Context(), "leased", clientv3.WithKeysOnly()))(t)

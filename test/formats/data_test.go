@@ -5,6 +5,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
@@ -45,6 +46,13 @@ func storedMembers(t *testing.T, dir string) member.View {
 func TestFirstDatabaseKeepsItsRemovedMember(t *testing.T) {
 	t.Parallel()
 	equal(t, storedMembers(t, unpack(t, "0.1.0-dev/member.tar.gz")).RemovedIDs(), []member.ID{0x1a7863e6f9295e86})
+}
+
+func TestFirstBootstrapTimeIsKept(t *testing.T) {
+	t.Parallel()
+	dir := unpack(t, "2.0.0-dev/member.tar.gz")
+	start(t, dir).Stop()
+	equal(t, storedMembers(t, dir).BootstrapTime().Format(time.RFC3339), "2027-01-05T15:10:47Z")
 }
 
 // restoreInto returns the flags with which a restore creates the member that start expects.
