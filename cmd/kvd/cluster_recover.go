@@ -190,9 +190,11 @@ func fetchBackup(
 		if err != nil {
 			return fetched, err
 		}
-		fetched.LatestRevision = restore.LatestRevision(history)
 	}
 	fetched.End = point.end(history)
+	if point.at == "" && point.revision == 0 { // A generation is no point in time.
+		fetched.LatestRevision = fetched.End
+	}
 	fetched.Describe(history)
 	_, err = point.rebuild(ctx, t, history, path, progress)
 	return fetched, err

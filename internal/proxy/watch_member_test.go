@@ -223,6 +223,19 @@ func TestProgressNeverGoesBackward(t *testing.T) {
 	}
 }
 
+// The operator has given up a recovered cluster, and kept the earlier one. The watch that could be shared continues.
+func TestAWatchFromAnotherHistoryIsCompacted(t *testing.T) {
+	h := newHistory()
+	_, conn := startProxy(t, Options{}, startFake(t, h))
+	current := h.put("k", "v")
+	ordinary := openWatchStream(t, conn).add("k", 0)
+	ahead := openWatchStream(t, conn).add("k", 3_000_000_000_000)
+	if r := testkit.Value(ahead.stream.Recv())(t); !r.Canceled || r.CompactRevision != current {
+		t.Errorf("got %v, want a compaction at %d", r, current)
+	}
+	ordinary.until(h.put("k", "v"))
+}
+
 // The stream's other watches continue, also if the rejected one has a start revision.
 func TestAFullMemberRejectsOnlyTheWatchThatDoesNotFit(t *testing.T) {
 	h := newHistory()

@@ -2,6 +2,9 @@ package proxy
 
 import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/base/wire"
+	"kvd/internal/state/mvcc"
 )
 
 // maxSharedKeyBytes is the size of the largest key range that is watched on a shared stream. A member
@@ -96,11 +99,27 @@ func (u *upstreamWatch) createdLocked(r *response) {
 			u.removeLocked(s)
 		}
 	}
+	if mvcc.IsFromSuccessor(u.next, r.revision) { // A live stream does not tell the member the start revision.
+		u.resetLocked(r)
+	}
 	u.mergeLocked()
 	u.endIfUnusedLocked()
 	if u.opened && m.key.history {
 		ws.catchingUp[u] = true
 		ws.scheduleRetryLocked()
+	}
+}
+
+// resetLocked tells the subscribers that all revisions before the response's are compacted, as a member does if a
+// watch starts at a revision of a successor that has been given up.
+func (u *upstreamWatch) resetLocked(r *response) {
+	compacted := &response{
+		header: r.header, revision: r.revision, canceled: true, compact: r.revision,
+		tail: wire.AppendInt(flag(responseCanceled), responseCompact, uint64(r.revision)),
+	}
+	for s := range u.subscriptions {
+		u.removeLocked(s)
+		s.subscriber.rejected(compacted)
 	}
 }
 

@@ -1,8 +1,10 @@
 package robust
 
 import (
+	"context"
 	"fmt"
 	"math/rand/v2"
+	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
@@ -115,4 +117,36 @@ func checkCompactionAndUserAreBackedUp(t *testing.T, kvd oracle.Binary, target s
 		})
 		return err == nil && found
 	})
+}
+
+// The first run sees the loss, and the second starts after it.
+func TestBackupRunDoesNotBackUpAnEmptiedCluster(t *testing.T) {
+	t.Parallel()
+	target := "file://" + t.TempDir()
+	m := oracle.Start(t, oracle.Etcd(t), oracle.Options{Args: quick})
+	start := func() (wantExit func()) {
+		ctx, cancel := context.WithTimeout(t.Context(), testkit.Timeout)
+		t.Cleanup(cancel)
+		var log strings.Builder
+		run := exec.CommandContext(ctx, oracle.Kvd(t).Path, "backup", "run", target, "--endpoints="+m.ClientURL, "--interval=200ms")
+		run.Env, run.Stderr = oracle.Environment(), &log
+		testkit.Must(t, run.Start())
+		return func() {
+			if run.Wait() == nil {
+				t.Error("the command has succeeded")
+			}
+			testkit.Contains(t, log.String(), "the cluster has lost its data or was rolled back")
+		}
+	}
+	wantExit := start()
+	revision := putNoise(t, m, 10, 10)
+	waitBackup(t, nil, target, revision)
+	m.Kill()
+	testkit.Must(t, os.RemoveAll(m.DataDir))
+	m.Restart()
+	wantExit()
+	start()()
+	if got := testkit.Value(previewed(t, nil, target))(t); got.Revision != revision {
+		t.Errorf("the backup ends at revision %d, want %d", got.Revision, revision)
+	}
 }

@@ -432,7 +432,7 @@ func TestARestoreKeepsTheWritesOfASuccessorWithoutABackup(t *testing.T) {
 				if err == nil {
 					t.Fatalf("the restore has not stopped on %s:\n%s", h.Name, said)
 				}
-				testkit.Contains(t, said, "nothing was changed", holder, "has newer writes", "--revision")
+				testkit.Contains(t, said, "nothing was changed", holder, "has a higher revision in cluster", "--revision")
 			}
 			wantRejected(one, "this host")
 			wantRejected(two, "this host")
@@ -443,6 +443,40 @@ func TestARestoreKeepsTheWritesOfASuccessorWithoutABackup(t *testing.T) {
 			wantRejected(two, one.staticURL(one.PeerPort))
 		})
 	}
+}
+
+func TestARestoreReplacesARestoredMemberThatHasNeverStarted(t *testing.T) {
+	t.Parallel()
+	target := "file://" + t.TempDir()
+	h := newStaticHosts(t, nil, []string{"one"}, fmt.Sprintf("backup = [%q]", target))[0]
+	startHosts(h)
+	snapshot := h.saveSnapshot()
+	waitBackup(t, nil, target, h.putKey("late"))
+	h.Kill()
+	h.restoreManually(snapshot, h.staticURL(h.PeerPort))
+	h.KvdCluster("recover", "--from="+target)
+	startHosts(h)
+	testkit.Contains(t, h.MustKvctl("get", "late"), "late")
+}
+
+func TestARestoreOfANamedGenerationStopsAtNewerWrites(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	target := "file://" + dir
+	setting := fmt.Sprintf("backup = [%q]", target)
+	h := newStaticHosts(t, nil, []string{"one"}, setting)[0]
+	startHosts(h)
+	early := h.putKey("early")
+	waitBackup(t, nil, target, early)
+	h.Kill()
+	testkit.Must(t, os.WriteFile(h.ConfigFile, []byte(strings.Replace(testkit.Read(t, h.ConfigFile), setting, "", 1)), 0o600))
+	startHosts(h)
+	h.putKey("late")
+	h.Kill()
+	generation := "--generation=" + filepath.Base(testkit.Value(filepath.Glob(filepath.Join(dir, "0*")))(t)[0])
+	said, _ := h.TryKvdCluster("recover", "--from="+target, generation)
+	testkit.Contains(t, said, "nothing was changed", "this host has newer writes", fmt.Sprint("--revision ", early))
+	h.KvdCluster("recover", "--from="+target, generation, fmt.Sprint("--revision=", early))
 }
 
 // The previous release begins the backup.

@@ -59,6 +59,10 @@ type replicator struct {
 // errOtherCluster indicates that the endpoints now belong to a different cluster.
 var errOtherCluster = errors.New("the endpoints now belong to a different cluster; restart this command with a new backup target")
 
+// errRolledBack indicates that the cluster lacks revisions that its backup has.
+var errRolledBack = errors.New("the cluster has lost its data or was rolled back, so it must not become the latest backup; " +
+	"restore the backup, or restart this command with a new backup target")
+
 // maxBackoff is the longest delay between retries.
 const maxBackoff = time.Minute
 
@@ -83,7 +87,7 @@ func (r *replicator) run(ctx context.Context) error {
 			failures, worked = 0, true
 		}
 		failures++
-		if errors.Is(last.err, errOtherCluster) || failures > 3 && !worked {
+		if errors.Is(last.err, errOtherCluster) || errors.Is(last.err, errRolledBack) || failures > 3 && !worked {
 			return last.err
 		}
 		r.log.Warn("starting a new backup generation with a snapshot", "error", last.err)

@@ -60,7 +60,7 @@ func (c *watchedCluster) AuthStatus(context.Context) (*clientv3.AuthStatusRespon
 }
 
 func (c *watchedCluster) Get(context.Context, string, ...clientv3.OpOption) (*clientv3.GetResponse, error) {
-	return &clientv3.GetResponse{Header: &pb.ResponseHeader{ClusterId: c.id.Load()}}, nil
+	return &clientv3.GetResponse{Header: &pb.ResponseHeader{ClusterId: c.id.Load(), Revision: 1}}, nil
 }
 
 // backedUp runs test in a synctest bubble while the cluster is being backed up. The channel ended

@@ -114,21 +114,51 @@ func (g *generation) replicate(ctx context.Context) (err error) {
 				}
 			}
 			requested = time.Now()
-			if err := g.client.RequestProgress(watching); err != nil {
-				return fmt.Errorf("watch the cluster: %w", err)
+			if err := g.requestProgress(watching); err != nil {
+				return err
 			}
 		}
 	}
 }
 
+// checkCluster returns an error unless the endpoints belong to the cluster, and it has reached a revision of its backup. A
+// cluster that has lost its data and bootstraps again has the same ID.
+func (g *generation) checkCluster(ctx context.Context, backedUp int64) error {
+	response, err := g.client.Get(ctx, absentKey, clientv3.WithCountOnly())
+	switch {
+	case err != nil:
+		return fmt.Errorf("get the cluster's revision: %w", err)
+	case !g.sameCluster(response.Header):
+		return errOtherCluster
+	case response.Header.GetRevision() < backedUp:
+		return fmt.Errorf("the backup has revision %d, but the cluster is at revision %d: %w",
+			backedUp, response.Header.GetRevision(), errRolledBack)
+	}
+	return nil
+}
+
+// requestProgress asks the watch for a progress notification. It first checks the cluster, because a watch would silently
+// wait for its revision in a cluster that has lost its data.
+func (g *generation) requestProgress(watching context.Context) error {
+	ctx, cancel := context.WithTimeout(watching, g.interval)
+	defer cancel()
+	if err := g.checkCluster(ctx, g.recorder.Revision()); errors.Is(err, errRolledBack) {
+		return err
+	}
+	if err := g.client.RequestProgress(watching); err != nil {
+		return fmt.Errorf("watch the cluster: %w", err)
+	}
+	return nil
+}
+
 // sendSnapshot downloads a snapshot from a member and uploads it to the target.
 func (g *generation) sendSnapshot(ctx context.Context) (revision int64, err error) {
-	response, err := g.client.Get(ctx, absentKey, clientv3.WithCountOnly())
+	end, err := g.recorder.BackupEnd(ctx)
 	if err != nil {
-		return 0, fmt.Errorf("get the cluster ID: %w", err)
+		return 0, err
 	}
-	if !g.sameCluster(response.Header) {
-		return 0, errOtherCluster
+	if err := g.checkCluster(ctx, end); err != nil {
+		return 0, err
 	}
 	scratch, err := restore.MakeTempDir("", "kvd-backup-*")
 	if err != nil {

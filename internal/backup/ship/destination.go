@@ -131,7 +131,7 @@ func (d *destination) checkOwner(id backup.Identity, hostID string) error {
 		return foreignTargetError{fmt.Errorf("%s holds a backup that this cluster has not written, "+
 			"because the cluster was bootstrapped without data at %s, after that backup had begun; "+
 			"if the data was lost, stop all members and run \"kvd cluster recover --from\" with that target; "+
-			"to keep this cluster, move the old backup away, "+
+			"to keep this cluster, move the old backup away, including "+backup.IdentityName+", "+
 			"or set backup to another location, such as %s, and restart the members one at a time",
 			d.name, d.bootstrapTime().Format(time.RFC3339), target.SiblingURL(d.url))}
 	case hostID != "" && id.HostID != "" && id.HostID != hostID: // On localhost, a successor cannot be told from a copy.

@@ -59,6 +59,16 @@ func NewRecorder(ctx context.Context, url, cluster string, o Options, log *slog.
 	return &Recorder{shipper: s.shipper, session: s}, nil
 }
 
+// BackupEnd returns the revision of the newest object at the target, or 0 if there is none.
+func (r *Recorder) BackupEnd(ctx context.Context) (revision int64, err error) {
+	header, err := backup.PeekNewest(ctx, r.archive, r.archive.Keys)
+	newest, _ := backup.ParseName(header.Name) // zero if there is none
+	return newest.Revision, err
+}
+
+// Revision returns the newest revision that has been recorded.
+func (r *Recorder) Revision() int64 { return r.lastRevision }
+
 // Begin starts the recorder's generation by uploading the database at path. It returns the
 // database's revision. The caller must then add every later revision.
 func (r *Recorder) Begin(ctx context.Context, path string) (revision int64, err error) {

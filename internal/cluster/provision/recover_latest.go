@@ -15,7 +15,6 @@ import (
 	"kvd/internal/replica/bootstrap"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
-	"kvd/internal/state/mvcc"
 	"kvd/internal/storage/offline"
 	"kvd/internal/storage/vfs"
 )
@@ -29,7 +28,7 @@ type Fetched struct {
 	Cluster, Owner member.ClusterID
 	Time           time.Time // when the source was last written
 	Highest        int64     // the highest revision in any generation of a backup
-	// LatestRevision is the end of a continuous backup. It is zero if the user has named a point in time.
+	// LatestRevision is the end of a continuous backup, or of the named generation. It is zero if the user has named a point in time.
 	LatestRevision int64
 	End            int64 // what Source.End returned for the fetched backup
 }
@@ -102,27 +101,28 @@ func (r *restoration) checkSourceUnchanged(ctx context.Context) error {
 	return nil
 }
 
-// dataHolder is a host that has writes which the source lacks. The zero value means that none is known.
-type dataHolder struct{ host, advice string }
+// dataHolder is a host whose data reaches beyond the source. The zero value means that none is known.
+type dataHolder struct {
+	host, advice string
+	cluster      member.ClusterID
+}
 
-// findNewerData returns the host with the newest data, if that is newer than the source. The data may belong to the
-// source's cluster, or to a successor that has not continued the backup.
+// findNewerData returns the host with the highest revision, if that is beyond the source. The data need not belong to the
+// source's cluster, because a successor may not have continued the backup.
 func (r *restoration) findNewerData(ctx context.Context, f recoveryFacts) (newest dataHolder) {
-	latest := r.fetched.LatestRevision
-	highest := latest
-	compare := func(holder dataHolder, cluster member.ClusterID, revision int64) {
-		isSuccessor := cluster != r.source.Replace && mvcc.IsFromSuccessor(revision, latest)
-		if revision > highest && (cluster == r.fetched.Cluster || isSuccessor) {
+	highest := r.fetched.LatestRevision
+	compare := func(holder dataHolder, revision int64) {
+		if revision > highest && (holder.cluster == r.fetched.Cluster || holder.cluster != r.source.Replace) {
 			newest, highest = holder, revision
 		}
 	}
-	here := dataHolder{host: "this host"}
+	here := dataHolder{host: "this host", cluster: f.local.cluster}
 	if r.hasNewerWAL(f.local) {
 		newest = here
 	}
-	compare(here, f.local.cluster, r.localRevision(ctx, f.local))
+	compare(here, r.localRevision(ctx, f.local))
 	for _, s := range f.survivors().Where(survey.Member.IsUp) {
-		compare(dataHolder{s.String(), etcdAdvice(s)}, s.Report.Cluster, r.revisionOf(ctx, s))
+		compare(dataHolder{s.String(), etcdAdvice(s), s.Report.Cluster}, r.revisionOf(ctx, s))
 	}
 	return newest
 }
@@ -145,9 +145,13 @@ func (r *restoration) checkNothingNewer(f recoveryFacts) error {
 		return nil
 	}
 	if newer := f.newerData; newer.host != "" {
-		return fmt.Errorf(`nothing was changed: the backup ends at revision %d, but %s has newer writes; `+
-			`to keep them, run "kvd cluster recover" there without --from%s; `+
-			`to use the backup as it is, add --revision %[1]d`, latest, newer.host, newer.advice)
+		found := "has newer writes"
+		if newer.cluster != r.fetched.Cluster {
+			found = fmt.Sprintf("has a higher revision in cluster %s, so each may have writes that the other lacks", newer.cluster)
+		}
+		return fmt.Errorf(`nothing was changed: the backup ends at revision %d, but %s %s; `+
+			`to keep that data instead of the backup's, run "kvd cluster recover" there without --from%s; `+
+			`to use the backup as it is, add --revision %[1]d`, latest, newer.host, found, newer.advice)
 	}
 	for _, b := range f.backups {
 		isGivenUp := b.cluster == r.source.Replace
@@ -175,7 +179,7 @@ func (s setup) revisionOf(ctx context.Context, other survey.Member) int64 {
 // localRevision returns the revision of this host's data, or 0 unless it is intact and has been in use.
 func (r *restoration) localRevision(ctx context.Context, l localState) int64 {
 	switch {
-	case l.cluster == 0 || l.damage != nil || l.isPending:
+	case l.cluster == 0 || l.damage != nil || l.log.Term == member.BootstrapTerm: // A restored member may never have started.
 		return 0
 	case l.running:
 		return r.describeSelf(ctx).Report.History.Applied.Revision

@@ -225,9 +225,13 @@ func RaiseRevision(to int64, rows *store.Batch) {
 // IsFromSuccessor reports whether a revision is so far ahead of the current one that it must come from a cluster whose
 // revision a recovery or a restore has raised.
 func IsFromSuccessor(revision, current int64) bool {
-	const clockStart = 1_000_000_000_000 // Only a recovery or a restore raises a revision that far.
+	const (
+		clockStart = 1_000_000_000_000   // Only a recovery or a restore raises a revision that far.
+		never      = 100_000_000_000_000 // No cluster gets there. A watch that starts there wants no events.
+	)
+	minJump := int64(500_000_000) // half of what a manual restore adds
 	if current >= clockStart {
-		return revision-current >= 500_000 // two recoveries that were five seconds apart
+		minJump = 500_000 // two recoveries that were five seconds apart
 	}
-	return revision-current >= 500_000_000 // half of what a manual restore adds
+	return revision-current >= minJump && revision < never
 }

@@ -56,7 +56,7 @@ func TestWatchFromTheRevisionOfAnAbandonedRecoveryIsCompacted(t *testing.T) {
 
 func TestRecoveriesThatWereSecondsApartHaveDifferentHistories(t *testing.T) {
 	const recovered = 3_000_000_000_000
-	if !isFromAnotherHistory(recovered+1_000_000, recovered) || isFromAnotherHistory(recovered+100_000, recovered) {
+	if !mvcc.IsFromSuccessor(recovered+1_000_000, recovered) || mvcc.IsFromSuccessor(recovered+100_000, recovered) {
 		t.Error("a jump of ten seconds must count, and the lag of a follower must not")
 	}
 }

@@ -94,18 +94,12 @@ func (h *Hub) Watch(spec Spec, sink *Sink, tag any) (*Watcher, error) {
 	} else {
 		h.addUnsynced(w)
 	}
-	if isFromAnotherHistory(spec.From, view.Revision()) {
+	// etcd would wait for that revision, and the client would miss every event until then.
+	if mvcc.IsFromSuccessor(spec.From, view.Revision()) {
 		h.stopWatcher(w, stateFailed)
 		sink.pushReply(&Message{Kind: Cancelled, Watcher: w, Compacted: view.Revision()})
 	}
 	return w, nil
-}
-
-// isFromAnotherHistory reports whether a client has seen a start revision in a cluster that a recovery or a restore had
-// moved ahead of this one. etcd would wait for that revision, and the client would miss every event until then.
-func isFromAnotherHistory(start, current int64) bool {
-	const never = 100_000_000_000_000 // No cluster gets there, so the client wants no events.
-	return mvcc.IsFromSuccessor(start, current) && start < never
 }
 
 // Span returns the keys that the watcher watches.
