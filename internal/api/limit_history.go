@@ -22,13 +22,18 @@ import (
 //
 // Every put counts, even one that creates a key, because the key may later be deleted by another
 // user or by a lease. The database does not record who wrote a revision, so each member counts only
-// what it has proposed since it started. On another member, or after a restart, a role starts from
-// zero and gets at most half of the remaining space.
+// what it has proposed. On another member, a role starts from zero and gets at most half of the
+// remaining space.
 //
-// The zero value is ready to use.
+// A member keeps its counts in a file, because each restart would otherwise grant that half again.
 type historyLimits struct {
-	mu     sync.Mutex
-	byRole map[string]*writeLedger
+	file    string        // "" if the ledgers are not saved
+	saveDue chan struct{} // holds at most one request to save
+
+	mu      sync.Mutex
+	byRole  map[string]*writeLedger
+	unsaved footprint // recorded since the last save began
+	isDirty bool      // a ledger has grown or was removed since the last successful save
 }
 
 // Indexes of the quotas in a footprint.
@@ -134,6 +139,7 @@ func (h *historyLimits) reserve(c *core, limits []auth.Limit, req *state.Request
 			ledger.pending.add(cost, -1)
 			ledger.record(c.member.View().Keys.Revision(), written)
 		}
+		h.noteUnsavedLocked(written, quotas)
 	}, nil
 }
 
@@ -192,6 +198,7 @@ func (h *historyLimits) prune(users *auth.View) {
 	defer h.mu.Unlock()
 	for role := range h.byRole {
 		if _, exists := users.Permissions(role); !exists {
+			h.isDirty = h.isDirty || len(h.byRole[role].batches) > 0
 			delete(h.byRole, role)
 		}
 	}

@@ -19,6 +19,17 @@ type proposer struct {
 	leaseOwners leaseOwners
 }
 
+func newProposer(c core, accounts *accounts, meters *meters, historyFile string) *proposer {
+	p := &proposer{core: c, accounts: accounts, meters: meters}
+	if historyFile == "" {
+		return p
+	}
+	if err := p.history.load(&p.core, historyFile); err != nil {
+		p.logger.Warn("failed to read the history usage of roles, so it starts from zero", "path", historyFile, "error", err)
+	}
+	return p
+}
+
 // setCaller records the caller's identity in a command.
 func (p *proposer) setCaller(ctx context.Context, req *state.Request) {
 	if who := callerOf(ctx); who.known {

@@ -50,6 +50,7 @@ func (m *memberRole) connect() (err error) {
 	if err != nil {
 		return err
 	}
+	layout := identityOptions(m.config)
 	m.api = api.New(m.settings.apiOptions(m.plaintext.addresses), api.Dependencies{
 		Memory:            m.settings.memory,
 		CurrentRangeBytes: m.settings.availableRangeBytes(),
@@ -72,6 +73,7 @@ func (m *memberRole) connect() (err error) {
 		Stats:             tracing.handler,
 		Tracer:            tracing.tracer,
 		Restored:          m.opened.Restored,
+		RoleHistoryFile:   filepath.Join(layout.Paths().Own, "role-history.json"),
 		RaiseVersion: func(ctx context.Context, dryRun bool) (etcdversion.Change, error) {
 			return m.maintenance.RaiseVersion(ctx, dryRun) // The manager is created below.
 		},
@@ -166,6 +168,7 @@ func (m *memberRole) serve(ctx context.Context, rejoins *autorejoin.Helper) erro
 	m.services.start("replica", m.replica.Run)
 	layout := identityOptions(m.config)
 	m.auth.keepTokensInUse(m.services, layout.Paths().Own, m.logger)
+	m.services.start("role history", m.api.SaveRoleHistory)
 	m.services.start("watch hub", m.hub.Run)
 	m.services.start("disk monitor", m.space.disks.run)
 	locator, err := m.newLocator()
