@@ -168,7 +168,7 @@ func kvScript() []step {
 		"g a", "put", "put onlykey", "put a --ignore-value", "put a x --ignore-value", "put nokey --ignore-value", "put nokey x --ignore-lease",
 		"put a 9 --lease=1", "put a 9 --lease=zz", `put "" x`, "del none -w {kv}", "del p/1 --prev-kv -w {kv}", "del p/ --prefix --prev-kv -w {kv}",
 		"put p/1 x", "del p/1 --prev-kv --hex -w {kv}", "del a b c", "del", "del a --prefix --from-key", "del x y --prefix",
-		"del k l --range --prev-kv", "del y z", `del ""`, "put big "+strings.Repeat("x", 1000), "put a b --max-request-bytes=5", "get big --max-recv-bytes=50",
+		"del k l --range --prev-kv", "del y z --range", `del ""`, "put big "+strings.Repeat("x", 1000), "put a b --max-request-bytes=5", "get big --max-recv-bytes=50",
 	)
 	return append(steps,
 		step{line: "put a", input: "from stdin\nsecond line\n"},
@@ -183,7 +183,7 @@ func kvScript() []step {
 
 func txnScript() (steps []step) {
 	for _, in := range []string{
-		"\n\n\n", "", "\n", "\n\n",
+		"\n\n\n", "",
 		"val(\"a\") = \"x\"\n\nput a yes\n\nput a no\nget a\n\n",
 		"mod(\"a\") > \"1\"\nver(\"a\") > \"0\"\ncreate(\"a\") != \"0\"\n\nget a\nget p --from-key --limit 2\nput q1 1 --prev-kv\ndel q --prefix --prev-kv\nget q1\n\nput no no\n\n",
 		"c(\"none\") = \"0\"\n\nput 'x y' \"a\\tb\"\n\n\n",

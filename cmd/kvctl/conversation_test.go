@@ -308,6 +308,7 @@ func runWith(environ []string, stdin string, args []string) result {
 	p := &program{
 		in: strings.NewReader(stdin), out: &out, errs: &errs, environ: withLongTimeouts(environ, args),
 		terminal: slices.Contains(environ, "TERMINAL=1"), grpcLog: func(grpclog.LoggerV2) {},
+		etcdctl: slices.Contains(environ, "NAME=etcdctl"),
 	}
 	code := p.execute(args)
 	return result{out.String(), errs.String(), code}

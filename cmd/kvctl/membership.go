@@ -167,8 +167,9 @@ func warnOfLastSigner(s *session, id uint64) {
 	s.warnf("Warning: without %s, no reachable member holds the CA keys, so certificates cannot be renewed and hosts cannot join. "+
 		"Back up <data-dir>/authority on that member, and run \"kvctl doctor\" for the next steps.\n", escaped(v.NameOf(id)))
 	if s.terminal {
-		s.warnf("Interrupt the command within %v to keep the member.\n", rangeDelay)
-		time.Sleep(rangeDelay)
+		const delay = 2 * time.Second
+		s.warnf("Interrupt the command within %v to keep the member.\n", delay)
+		time.Sleep(delay)
 	}
 }
 

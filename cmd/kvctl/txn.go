@@ -15,6 +15,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/base/bounded"
+	"kvd/internal/base/terminal"
 	"kvd/internal/client/txnsyntax"
 )
 
@@ -28,7 +29,8 @@ func newTxnCommand(p *program) *cobra.Command {
 
 The input has three sections: the comparisons, the requests to run if all comparisons
 are true, and the requests to run otherwise. Each section has one item per line and ends
-with an empty line.
+with an empty line. In a script, the end of the input also ends the third section. kvctl
+reads a script to its end, and sends nothing if any text follows the third section.
 
 $ kvctl txn <<END
 mod("key1") > "0"
@@ -67,7 +69,9 @@ func runTxn(p *program, cmd *cobra.Command, args []string, interactive bool) err
 	if !interactive {
 		p.promptIfInteractive("Type the transaction. Use -i for prompts, or --help for an example.")
 	}
-	lines := &txnInput{program: p, lines: bufio.NewReader(bounded.NewReader(p.in, p.maxInputBytes()))}
+	lines := &txnInput{
+		program: p, lines: bufio.NewReader(bounded.NewReader(p.in, p.maxInputBytes())), isScript: !terminal.IsTerminal(p.in),
+	}
 	prompt := func(text string) error {
 		if !interactive {
 			return nil
@@ -77,7 +81,7 @@ func runTxn(p *program, cmd *cobra.Command, args []string, interactive bool) err
 	if err := prompt("compares:"); err != nil {
 		return err
 	}
-	conditions, err := readSection(lines, parseCompare)
+	conditions, err := readSection(lines, false, parseCompare)
 	if err != nil {
 		return err
 	}
@@ -86,10 +90,14 @@ func runTxn(p *program, cmd *cobra.Command, args []string, interactive bool) err
 		if err := prompt(name + " requests (get, put, del):"); err != nil {
 			return err
 		}
-		branches[i], err = readSection(lines, func(line string) (op clientv3.Op, err error) { return parseRequest(p, line) })
+		isLast := i == len(branches)-1
+		branches[i], err = readSection(lines, isLast, func(line string) (op clientv3.Op, err error) { return parseRequest(p, line) })
 		if err != nil {
 			return err
 		}
+	}
+	if err := lines.checkEnd(); err != nil {
+		return err
 	}
 	if err := lines.confirm(); err != nil {
 		return err
@@ -108,18 +116,33 @@ func runTxn(p *program, cmd *cobra.Command, args []string, interactive bool) err
 type txnInput struct {
 	*program
 	lines    *bufio.Reader
+	isScript bool     // the input is not a terminal
 	accepted []string // valid lines, including the empty lines that end the sections
 	skipped  bool     // an invalid line was ignored in interactive input
 }
 
-// readSection parses lines up to the next empty line. It fails if the input ends first, so that a
-// truncated transaction is never sent. In interactive input, an invalid line is reported and the
-// user can retype it.
-func readSection[T any](in *txnInput, parse func(line string) (T, error)) (items []T, err error) {
+// readLine returns the next line. The end of a script reads as an empty line if mayEnd is true, and
+// is an error otherwise, because the script may be truncated. On a terminal, Ctrl-D always cancels.
+func (in *txnInput) readLine(mayEnd bool) (string, error) {
+	line, err := bounded.ReadLine(in.lines, in.maxInputBytes())
+	isEmpty := line == "" && len(in.accepted) == 0
+	switch {
+	case !errors.Is(err, io.EOF) || !in.isScript || isEmpty:
+		return line, withExitCode(cli.ExitInvalidInput, err)
+	case mayEnd:
+		return line, nil
+	}
+	return "", cli.Failf(cli.ExitInvalidInput, "the input ends before the third section, so the transaction was not sent; "+
+		"end both the comparisons and the success requests with an empty line")
+}
+
+// readSection parses lines up to the next empty line. In interactive input, an invalid line is
+// reported and the user can retype it.
+func readSection[T any](in *txnInput, isLast bool, parse func(line string) (T, error)) (items []T, err error) {
 	for {
-		line, err := bounded.ReadLine(in.lines, in.maxInputBytes())
+		line, err := in.readLine(isLast)
 		if err != nil {
-			return nil, cli.Fail(cli.ExitInvalidInput, err)
+			return nil, err
 		}
 		line = strings.TrimSpace(line)
 		if line == "" {
@@ -141,6 +164,22 @@ func readSection[T any](in *txnInput, parse func(line string) (T, error)) (items
 	}
 }
 
+// checkEnd reads the rest of a script, and fails unless it is white space.
+func (in *txnInput) checkEnd() error {
+	if !in.isScript {
+		return nil
+	}
+	rest, err := bounded.ReadAll(in.lines, in.maxInputBytes())
+	if err != nil {
+		return cli.Fail(cli.ExitInvalidInput, err)
+	}
+	if line, _, _ := strings.Cut(strings.TrimSpace(string(rest)), "\n"); line != "" {
+		return cli.Failf(cli.ExitInvalidInput, "%.80q follows the third section, so the transaction was not sent; "+
+			"each empty line ends a section, and txn runs only one transaction", line)
+	}
+	return nil
+}
+
 // confirm asks for confirmation if a line was ignored. If the transaction was pasted, the user had
 // no chance to retype that line, and it may have been the comparison that guards the writes.
 func (in *txnInput) confirm() error {
@@ -157,8 +196,7 @@ func (in *txnInput) confirm() error {
 
 // parseRequest parses one line as a get, put or del command.
 func parseRequest(p *program, line string) (op clientv3.Op, err error) {
-	// Reject an unterminated quote in interactive input. In a script, ignore it, as etcdctl does.
-	if p.isInteractive() && txnsyntax.HasOpenQuote(line) {
+	if txnsyntax.HasOpenQuote(line) {
 		return op, cli.Failf(cli.ExitInvalidInput, "unterminated quote: %s", line)
 	}
 	words, err := txnsyntax.SplitWords(line)
@@ -194,7 +232,7 @@ func parseRequest(p *program, line string) (op clientv3.Op, err error) {
 			return clientv3.OpPut(key, value, opts...), err
 		}),
 		subcommand("del", del.bind, func(args []string) (clientv3.Op, error) {
-			key, opts, err := del.request(args, p.errs)
+			key, opts, err := del.request(args, p.etcdctl)
 			return clientv3.OpDelete(key, opts...), err
 		}),
 	)

@@ -63,7 +63,7 @@ var common = []step{
 	{args: "get"},
 	{args: "del b --prev-kv"},
 	{args: "del nosuch"},
-	{args: "del d/1 d/3 -w json"},
+	{args: "del d/1 -w json"},
 	{args: "del d/ --prefix -w fields --prev-kv"},
 	{args: "txn", stdin: "value(\"a\") = \"2\"\n\nput t yes\nget a\n\nput t no\n\n"},
 	{args: "txn", stdin: "mod(\"a\") > \"100\"\n\nput t yes\n\nget t\ndel t\n\n"},
@@ -118,6 +118,7 @@ var today = []step{
 	{args: "downgrade validate 3.5.0"},
 	{args: "downgrade cancel"},
 	{args: "snapshot save $FILE"},
+	{args: "del a d --range -w json"},
 }
 
 // kvctl has etcdctl's names, flags and output: it is given the same session.
@@ -135,7 +136,7 @@ func TestDebianEtcdctlOutputMatchesEtcd(t *testing.T) {
 		t.Skip(err)
 	}
 	testkit.Must(t, err)
-	compareSessions(t, old, common)
+	compareSessions(t, old, append(common[:len(common):len(common)], step{args: "del a d -w json"}))
 }
 
 // debiansEtcdctl finds the client of etcd 3.4 that Debian 12 packages.

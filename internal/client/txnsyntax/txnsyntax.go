@@ -29,13 +29,14 @@ func ParseCompare(line string) (cmp clientv3.Cmp, err error) {
 	if !ok {
 		return cmp, fmt.Errorf("malformed comparison: %s", line)
 	}
-	var key, operator, value string
+	var key, operator, value, extra string
 	// The error message shows the fields that Sscanf filled in, so only Sscanf reproduces etcdctl's
-	// text.
-	if n, err := fmt.Sscanf(rest, "%q) %s %q", &key, &operator, &value); n != 3 {
+	// text. A valid comparison ends before the fourth field, so only the count matters.
+	switch n, _ := fmt.Sscanf(rest, "%q) %s %q%s", &key, &operator, &value, &extra); {
+	case n < 3:
 		return cmp, QuotingError{fmt.Errorf("malformed comparison: %s; got %s(%q) %s %q", line, target, key, operator, value)}
-	} else if err != nil {
-		return cmp, fmt.Errorf("malformed comparison: %s (%w)", line, err)
+	case n > 3:
+		return cmp, fmt.Errorf("malformed comparison: %s (unexpected %q after the value; write one comparison per line)", line, extra)
 	}
 	switch operator {
 	case "=", "!=", ">", "<":
