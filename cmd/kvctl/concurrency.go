@@ -3,8 +3,9 @@ package main
 import (
 	"context"
 	"errors"
-	"fmt"
 	"os/exec"
+	"sync"
+	"time"
 
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -12,6 +13,7 @@ import (
 	"go.etcd.io/etcd/client/v3/concurrency"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/client/apiclient"
 )
 
 // defaultTTL is the lease TTL, in seconds, for elections and for locks without a positive --ttl.
@@ -45,8 +47,29 @@ func (p *program) withLease(
 	if err != nil {
 		return s.clusterError(cli.ExitError, err)
 	}
-	defer held.Close() //nolint:errcheck // if revocation fails, the lease expires
+	defer func() { // held.Close would wait a whole TTL for an unreachable cluster, however long that is.
+		held.Orphan()
+		revoking, cancel := context.WithTimeout(context.Background(), min(s.Timeout, time.Duration(ttl)*time.Second))
+		defer cancel()
+		_, _ = c.Revoke(revoking, lease.ID) // If this fails, the lease expires.
+	}()
 	return do(ctx, s, held)
+}
+
+// whileHeld returns a context that is canceled when the key of a lock or election is lost, because its
+// lease could not be renewed or the key was deleted. The key existed at the given revision.
+func whileHeld(held *concurrency.Session, key string, revision int64) (ctx context.Context, stop func()) {
+	ctx, cancel := context.WithCancel(held.Ctx())
+	var watching sync.WaitGroup
+	watching.Go(func() {
+		if apiclient.AwaitDeletion(ctx, held.Client(), key, revision) {
+			cancel()
+		}
+	})
+	return ctx, func() {
+		cancel()
+		watching.Wait()
+	}
 }
 
 func newLockCommand(p *program) *cobra.Command {
@@ -64,7 +87,10 @@ revision in KVD_LOCK_REV and ETCD_LOCK_REV.
 
 $ kvctl lock nightly -- ./backup.sh --all
 
-If kvctl is killed or loses its connection, the lock is released after --ttl seconds.`,
+The lock is lost if its key is deleted, or if kvctl cannot renew it for --ttl seconds. kvctl
+then sends SIGTERM to the command and its descendants, kills them after 5 seconds, and
+exits with 1. The next holder may start before they have exited. If kvctl is killed, the
+command receives SIGTERM, and the lock is released after --ttl seconds.`,
 		GroupID: groupLocks,
 		Run:     p.run(func(p *program, cmd *cobra.Command, args []string) error { return runLock(p, cmd, args, ttl) }),
 	}
@@ -86,18 +112,18 @@ func runLock(p *program, cmd *cobra.Command, args []string, ttl int) error {
 		if err := m.Lock(ctx); err != nil {
 			return s.clusterError(cli.ExitError, err)
 		}
-		unlock := func(ctx context.Context, _ *clientv3.Client) error { return m.Unlock(ctx) }
 		if len(args) > 1 {
-			err := runUnderLock(s, held, m, args[1:])
-			return errors.Join(err, s.callWith(c, unlock))
+			return runUnderLock(s, held, m, args[1:])
 		}
 		if err := s.printHeldKey(ctx, c, m.Key(), "lock lost on init"); err != nil {
 			return err
 		}
+		holding, stop := whileHeld(held, m.Key(), m.Header().GetRevision())
+		defer stop()
 		select {
 		case <-ctx.Done():
-			return s.callWith(c, unlock)
-		case <-held.Done():
+			return s.callWith(c, func(ctx context.Context, _ *clientv3.Client) error { return m.Unlock(ctx) })
+		case <-holding.Done():
 			return cli.Failf(cli.ExitError, "session expired")
 		}
 	})
@@ -116,16 +142,27 @@ func (s *session) printHeldKey(ctx context.Context, c *clientv3.Client, key, los
 	return s.print(getView{RangeResponse: (*pb.RangeResponse)(resp)})
 }
 
-// runUnderLock runs a command while the lock is held, and warns if the lock is lost.
+// runUnderLock runs a command and releases the lock. It fails unless the lock was held throughout.
 func runUnderLock(s *session, held *concurrency.Session, m *concurrency.Mutex, command []string) error {
-	child, err := s.runner().StartUnderLock(command, m.Key(), m.Header().GetRevision())
-	if err != nil {
-		return cli.Fail(cli.ExitError, err)
+	const lost = "the lock was lost, because its key was deleted or its lease could not be renewed within --ttl"
+	holding, stop := whileHeld(held, m.Key(), m.Header().GetRevision())
+	defer stop()
+	outcome := s.runner().RunUnderLock(holding, command, m.Key(), m.Header().GetRevision())
+	if holding.Err() != nil {
+		return cli.Failf(cli.ExitError, "%s; the command was stopped, and may not have finished its work", lost)
 	}
-	return commandFailure(child.Wait(held.Done(), func() {
-		fmt.Fprintln(s.errs, "Warning: the lock was lost while the command is still running: "+
-			"its lease ended, and another client may now hold the lock")
-	}))
+	var deleted int64
+	err := s.callWith(held.Client(), func(ctx context.Context, c *clientv3.Client) error {
+		resp, err := c.Delete(ctx, m.Key()) // m.Unlock would not tell whether the key still existed.
+		if err == nil {
+			deleted = resp.Deleted
+		}
+		return err
+	})
+	if err == nil && deleted == 0 {
+		return cli.Failf(cli.ExitError, "%s; the command may have run without it", lost)
+	}
+	return errors.Join(commandFailure(outcome), err)
 }
 
 // commandFailure converts the error of a child process into an error with the same exit code.
@@ -142,8 +179,9 @@ func newElectCommand(p *program) *cobra.Command {
 		Use:   "elect <election-name> [proposal]",
 		Short: "Campaigns in a leader election, or observes one",
 		Long: `Campaigns in a leader election with a proposal, such as a name or an address. After
-winning, kvctl prints the election key and remains leader until it is interrupted.
-With -l, kvctl does not campaign and prints each new leader instead.
+winning, kvctl prints the election key and remains leader until it is interrupted. If
+it loses the leadership, it exits with 1. With -l, kvctl does not campaign and prints each
+new leader instead.
 
 $ kvctl elect primary 10.0.0.1:8080
 $ kvctl elect -l primary`,
@@ -175,8 +213,10 @@ func runElect(p *program, cmd *cobra.Command, args []string, listen bool) error 
 		if err := s.printHeldKey(ctx, c, e.Key(), "elect: leadership lost on init"); err != nil {
 			return err
 		}
+		leading, stop := whileHeld(held, e.Key(), e.Header().GetRevision())
+		defer stop()
 		select {
-		case <-held.Done():
+		case <-leading.Done():
 			return cli.Failf(cli.ExitError, "elect: session expired")
 		case <-ctx.Done():
 		}

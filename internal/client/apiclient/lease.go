@@ -10,6 +10,8 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"kvd/internal/base/clock"
 )
 
 // RenewalError means that a request to renew a lease failed, so the state of the lease is unknown.
@@ -59,5 +61,29 @@ func KeepAlive(c *clientv3.Client, id clientv3.LeaseID, timeout time.Duration) i
 				}
 			}
 		}
+	}
+}
+
+// AwaitDeletion waits until a key that existed at the given revision has been deleted, and reports
+// whether it was. It returns false only if ctx is done first.
+func AwaitDeletion(ctx context.Context, c *clientv3.Client, key string, revision int64) bool {
+	for {
+		for resp := range c.Watch(ctx, key, clientv3.WithRev(revision+1), clientv3.WithFilterPut()) {
+			if len(resp.Events) > 0 {
+				return true
+			}
+		}
+		// The watch was canceled, for example by a compaction. That says nothing about the key.
+		if clock.Sleep(ctx, time.Second) != nil {
+			return false
+		}
+		resp, err := c.Get(ctx, key)
+		if err != nil {
+			continue
+		}
+		if len(resp.Kvs) == 0 {
+			return true
+		}
+		revision = resp.Header.GetRevision()
 	}
 }

@@ -112,37 +112,35 @@ func (r Runner) RunKvd(ctx context.Context, path string, args ...string) error {
 	return cmd.Run()
 }
 
-// LockHolder is a running command for which kvctl holds a lock.
-type LockHolder struct{ cmd *exec.Cmd }
-
-// StartUnderLock starts a command, and passes it the key and revision of a lock. The command gets no
-// standard input. The caller must call Wait.
-func (r Runner) StartUnderLock(command []string, key string, rev int64) (LockHolder, error) {
-	cmd := exec.Command(command[0], command[1:]...)
+// RunUnderLock runs a command, and passes it the key and revision of a lock. The command gets no
+// standard input.
+//
+// When held is canceled, RunUnderLock stops the command and its descendants. If this process is
+// killed, the command receives SIGTERM. The terminal delivers Ctrl-C to the command directly. SIGTERM
+// reaches only kvctl, so RunUnderLock forwards it.
+func (r Runner) RunUnderLock(held context.Context, command []string, key string, rev int64) error {
+	runtime.LockOSThread() // Pdeathsig fires when the thread that started the child exits.
+	defer runtime.UnlockOSThread()
+	cmd := exec.CommandContext(held, command[0], command[1:]...)
+	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGTERM}
+	cmd.Cancel = func() error { stopTree(cmd.Process, stopGrace); return nil } // Wait also waits for this call.
 	cmd.Env = lockEnviron(r.Environ, key, rev)
 	cmd.Stdout = r.Out
 	cmd.Stderr = r.Errs
-	return LockHolder{cmd}, cmd.Start()
-}
-
-// Wait waits until the command exits. If the lost channel is closed in the meantime, Wait calls
-// onLost once. The terminal delivers Ctrl-C to the command directly. SIGTERM reaches only kvctl, so
-// Wait forwards it.
-func (h LockHolder) Wait(lost <-chan struct{}, onLost func()) error {
-	ended := make(chan error, 1)
-	go func() { ended <- h.cmd.Wait() }()
 	terminated := make(chan os.Signal, 1)
 	signal.Notify(terminated, syscall.SIGTERM)
 	defer signal.Stop(terminated)
+	if err := cmd.Start(); err != nil {
+		return err
+	}
+	ended := make(chan error, 1)
+	go func() { ended <- cmd.Wait() }()
 	for {
 		select {
 		case err := <-ended:
 			return err
 		case <-terminated:
-			_ = h.cmd.Process.Signal(syscall.SIGTERM) // fails if the command has already exited
-		case <-lost:
-			lost = nil
-			onLost()
+			_ = cmd.Process.Signal(syscall.SIGTERM) // fails if the command has already exited
 		}
 	}
 }

@@ -1,9 +1,13 @@
 package subprocess
 
 import (
+	"fmt"
+	"io"
 	"os/exec"
 	"slices"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // A nested lock passes its own key to the command, not the outer lock's.
@@ -15,4 +19,22 @@ func TestNestedLockOverridesTheOuterVariables(t *testing.T) {
 	if !slices.Equal(got, want) {
 		t.Errorf("%q, not %q", got, want)
 	}
+}
+
+func TestStopTreeKillsADescendantThatIgnoresSIGTERM(t *testing.T) {
+	cmd := exec.CommandContext(t.Context(), "sh", "-c", `sh -c 'trap "" TERM; echo $$; exec sleep 600'; echo continued`)
+	out := testkit.Value(cmd.StdoutPipe())(t)
+	testkit.Must(t, cmd.Start())
+	var descendant int
+	testkit.Value(fmt.Fscanln(out, &descendant))(t)
+	stopTree(cmd.Process, stopPoll)
+	rest := make(chan string, 1)
+	go func() {
+		text, _ := io.ReadAll(out) // It ends when both processes have exited.
+		rest <- string(text)
+	}()
+	if text := testkit.Receive(t, fmt.Sprint("the exit of process ", descendant), rest); text != "" {
+		t.Errorf("the script printed %q", text)
+	}
+	_ = cmd.Wait() // It was terminated.
 }
