@@ -160,6 +160,9 @@ func saveSnapshot(ctx context.Context, s *session, c *clientv3.Client, path stri
 		saved.server, err = snapshotfile.Save(ctx, snapshotfile.Options{
 			Endpoint: s.Spec.Endpoints[0], Stdout: s.out, Tee: m, Logger: s.Logger,
 			Inspect: func() (size int64, isOutdated bool) {
+				if s.etcdctl {
+					return 0, false
+				}
 				size, hasWaited, err := awaitLeader(ctx, s, c)
 				saved.stale = err
 				return size, hasWaited && err == nil
@@ -168,6 +171,11 @@ func saveSnapshot(ctx context.Context, s *session, c *clientv3.Client, path stri
 		}, c, path)
 		return err
 	})
+	if err == nil && s.etcdctl { // The check only warns, so it must not use up the download's time.
+		ctx, cancel := context.WithTimeout(ctx, s.Timeout)
+		defer cancel()
+		_, _, saved.stale = awaitLeader(ctx, s, c)
+	}
 	return saved, err
 }
 

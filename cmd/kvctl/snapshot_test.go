@@ -165,3 +165,26 @@ func TestSnapshotWaitsForAnElection(t *testing.T) {
 		t.Errorf("exit %d: %s", r.code, r.errs)
 	}
 }
+
+// statusProbe is a member that records a status request that arrives before a file exists.
+type statusProbe struct {
+	fake
+	path       string
+	askedEarly atomic.Bool
+}
+
+func (m *statusProbe) Status(ctx context.Context, r *pb.StatusRequest) (*pb.StatusResponse, error) {
+	if _, err := os.Stat(m.path); err != nil {
+		m.askedEarly.Store(true)
+	}
+	return m.fake.Status(ctx, r)
+}
+
+// A slow status request would otherwise use up --command-timeout, and fail a download that etcdctl completes.
+func TestAsEtcdctlTheLeaderCheckFollowsTheDownload(t *testing.T) {
+	m := &statusProbe{path: filepath.Join(t.TempDir(), "db")}
+	r := runWith([]string{"NAME=etcdctl"}, "", []string{"snapshot", "save", m.path, "--endpoints", fakeetcd.Start(t, m).Addr})
+	if r.code != 0 || m.askedEarly.Load() {
+		t.Errorf("status requested before the file was saved: %v; %+v", m.askedEarly.Load(), r)
+	}
+}
