@@ -132,9 +132,10 @@ func TestEveryEtcdctlCommandAndFlagExists(t *testing.T) {
 		theirs, ours := help(path)
 		want, got := flag.FindAllString(theirs, -1), flag.FindAllString(ours, -1)
 		own := map[string][]string{ // Only kvctl has these flags.
-			"get":     {"--at string", "--backup string", "--backup-key-file string", "--generation string", "--decode", "--raw"},
-			"put":     {"--file string"},
-			"options": {"--context string"},
+			"get":         {"--at string", "--backup string", "--backup-key-file string", "--generation string", "--decode", "--raw"},
+			"put":         {"--file string"},
+			"make-mirror": {"--extra-keys string"},
+			"options":     {"--context string"},
 		}[strings.Join(path, " ")]
 		got = slices.DeleteFunc(got, func(f string) bool { return slices.Contains(own, strings.TrimSpace(f)) })
 		if !slices.Equal(want, got) {

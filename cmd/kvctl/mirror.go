@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"os/signal"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -31,6 +32,7 @@ type mirrorOptions struct {
 	maxTxnOps    uint
 	destPrefix   string
 	noDestPrefix bool
+	extraKeys    string
 
 	cert, key, cacert string
 	insecureTransport bool
@@ -51,7 +53,12 @@ $ kvctl make-mirror --prefix app/ --dest-prefix copy/app/ http://10.1.0.1:2379
 With --rev, the initial copy is skipped and replication starts at that revision. On exit,
 if it has replicated any change, the command prints the --rev value with which to resume.
 
-Keys that exist only at the destination are not deleted. Leases are not mirrored.
+If the destination's prefix has keys that the source lacks, the initial copy fails before
+it writes anything, unless --extra-keys says what to do. Use "delete" for a standby, so
+that keys that were deleted while no mirror ran are deleted there too, and "keep" to merge.
+"delete" fails if the source has no keys. Under the name etcdctl, the default is "keep".
+
+Leases are not mirrored.
 `,
 		GroupID: groupUtility,
 		Run:     p.run(func(p *program, cmd *cobra.Command, args []string) error { return runMakeMirror(p, cmd, args, &o) }),
@@ -62,6 +69,7 @@ Keys that exist only at the destination are not deleted. Leases are not mirrored
 	fs.UintVar(&o.maxTxnOps, "max-txn-ops", 128, "maximum number of operations per transaction at the destination")
 	fs.StringVar(&o.destPrefix, "dest-prefix", "", "prefix at the destination (default: the value of --prefix)")
 	fs.BoolVar(&o.noDestPrefix, "no-dest-prefix", false, "remove the prefix from keys at the destination")
+	fs.StringVar(&o.extraKeys, "extra-keys", "", "delete or keep the destination's keys that the source lacks at the initial copy")
 	o.bindCredentials(fs)
 	return cmd
 }
@@ -91,6 +99,7 @@ func (s *session) newDestination(endpoints []string, user *clientv3.AuthConfig, 
 }
 
 func runMakeMirror(p *program, cmd *cobra.Command, args []string, o *mirrorOptions) error {
+	extraKeys := mirror.ExtraKeys(o.extraKeys)
 	switch {
 	case len(args) != 1:
 		return cli.Failf(cli.ExitBadArgs, "make-mirror takes one destination argument")
@@ -98,6 +107,10 @@ func runMakeMirror(p *program, cmd *cobra.Command, args []string, o *mirrorOptio
 		return cli.Failf(cli.ExitBadArgs, "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one")
 	case o.maxTxnOps == 0:
 		return cli.Failf(cli.ExitBadArgs, "--max-txn-ops must be at least 1")
+	case !slices.Contains([]mirror.ExtraKeys{mirror.RejectExtraKeys, mirror.DeleteExtraKeys, mirror.KeepExtraKeys}, extraKeys):
+		return cli.Failf(cli.ExitBadArgs, "--extra-keys must be delete or keep, not %q", o.extraKeys)
+	case p.etcdctl && extraKeys == mirror.RejectExtraKeys:
+		extraKeys = mirror.KeepExtraKeys
 	}
 	if o.destPrefix == "" && !o.noDestPrefix {
 		o.destPrefix = o.prefix
@@ -114,6 +127,7 @@ func runMakeMirror(p *program, cmd *cobra.Command, args []string, o *mirrorOptio
 	}
 	destination := s.newDestination(strings.Split(args[0], ","), user, o)
 	m := o.newMirror(s)
+	m.ExtraKeys = extraKeys
 	m.Destination, err = destination.Connect()
 	if err != nil {
 		return err
@@ -150,8 +164,8 @@ func mirrorUntilSignal(s, destination *session, m *mirror.Mirror) error {
 	working.Wait()
 	if errors.Is(err, rpctypes.ErrCompacted) {
 		// The usual hint, to use a newer revision, would silently skip changes.
-		s.warnf("The source has compacted changes that were not mirrored. Run the command without --rev to copy all keys again. " +
-			"That does not delete keys at the destination; \"kvctl diff\" finds those that the source no longer has.\n")
+		s.warnf("The source has compacted changes that were not mirrored. Run the command without --rev to copy all keys again, " +
+			"and with --extra-keys=delete to delete the keys that the source no longer has.\n")
 		return err
 	}
 	if last := m.LastRevision(); last > 0 {

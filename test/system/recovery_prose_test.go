@@ -203,7 +203,7 @@ func (s *site) mirrorSplit() {
 	key := fmt.Sprint("app/", s.writes)
 	three.run("kvctl put " + key + " kept")
 	one.expectNot("kvctl get "+key, "kept")
-	three.run("systemd-run --unit=mirror kvctl make-mirror --prefix app/ " + destination)
+	three.run("systemd-run --unit=mirror kvctl make-mirror --extra-keys=keep --prefix app/ " + destination)
 	one.waitFor("kvctl get "+key, "kept")
 	three.run("systemctl stop mirror")
 	s.giveUp(three)

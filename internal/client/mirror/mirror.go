@@ -19,11 +19,14 @@ const maxTxnBytes = 1 << 20 // payload limit per transaction of the initial copy
 // ErrWatchEnded is returned when the source ends the watch without an error.
 var ErrWatchEnded = errors.New("the watch on the source has ended")
 
-// DestinationError is a failed write to the destination.
-type DestinationError struct{ Err error }
+// DestinationError is a failed request to the destination.
+type DestinationError struct {
+	Op  string // "read from" or "write to"
+	Err error
+}
 
 // Error implements error.
-func (e DestinationError) Error() string { return "write to the destination: " + e.Err.Error() }
+func (e DestinationError) Error() string { return e.Op + " the destination: " + e.Err.Error() }
 
 // Unwrap returns the destination's error.
 func (e DestinationError) Unwrap() error { return e.Err }
@@ -46,9 +49,10 @@ type Mirror struct {
 	Source, Destination *clientv3.Client
 
 	Prefix            string
-	DestinationPrefix string // replaces Prefix at the destination
-	Revision          int64  // first revision to replicate; 0 or 1 copies the existing keys first
-	MaxTxnOps         int    // per transaction at the destination
+	DestinationPrefix string    // replaces Prefix at the destination
+	Revision          int64     // first revision to replicate; 0 or 1 copies the existing keys first
+	MaxTxnOps         int       // per transaction at the destination
+	ExtraKeys         ExtraKeys // applies only to the initial copy
 
 	StartCopy   func(keys int64) Progress // called when the number of keys to copy is known
 	StartFollow func() Progress           // called when replication of changes begins
@@ -67,8 +71,16 @@ func (m *Mirror) LastRevision() int64 { return m.followed }
 // Run copies the existing keys, unless Revision is above 1, and then replicates changes until ctx is
 // canceled or an error occurs.
 func (m *Mirror) Run(ctx context.Context) error {
-	sync := etcdmirror.NewSyncer(m.Source, m.Prefix, max(m.Revision-1, 0))
-	if m.Revision <= 1 {
+	base := max(m.Revision-1, 0) // 0 lets the copy choose the current revision
+	needsCopy := base == 0
+	if needsCopy && m.ExtraKeys != KeepExtraKeys {
+		var err error
+		if base, err = m.resolveExtraKeys(ctx); err != nil {
+			return err
+		}
+	}
+	sync := etcdmirror.NewSyncer(m.Source, m.Prefix, base)
+	if needsCopy {
 		if err := m.copy(ctx, sync); err != nil {
 			return err
 		}
@@ -89,8 +101,7 @@ func (m *Mirror) copy(ctx context.Context, sync etcdmirror.Syncer) error {
 	var progress Progress = noProgress{} // the first page provides the total
 	defer func() { progress.Clear() }()
 	for page := range pages {
-		if m.changes.Load() == 0 {
-			progress.Clear()
+		if progress == (noProgress{}) {
 			progress = m.StartCopy(page.Count)
 		}
 		var ops []clientv3.Op
@@ -158,7 +169,7 @@ func (m *Mirror) commit(ctx context.Context, ops []clientv3.Op, progress Progres
 		return nil
 	}
 	if _, err := m.Destination.Txn(ctx).Then(ops...).Commit(); err != nil {
-		return DestinationError{err}
+		return DestinationError{"write to", err}
 	}
 	m.changes.Add(int64(len(ops)))
 	progress.Add(int64(len(ops)))
