@@ -43,12 +43,13 @@ authentication, and prints the join command for the next hosts. On the local
 socket, this host's root user acts as the cluster's root user and needs no
 password.
 
-At a terminal, the command offers to enable auto-compaction. Scripts enable it
-with --auto-compaction-retention. Hosts that join inherit the setting.
+A new cluster compacts revisions that are older than an hour, unless the flag or
+the option auto-compaction-retention has another value. 0 keeps all revisions.
+Hosts that join inherit the setting.
 
 If this host already runs a single-member cluster, the member is restarted and
-keeps its data. The command leaves authentication unchanged, so that local
-clients can keep using http://127.0.0.1:2379.
+keeps its data. Its clients then need TLS, a certificate and a role. If a key
+was ever written, auto-compaction is enabled only on request.
 
 If this host's member belongs to a larger cluster, the command starts an online
 migration to the built-in CA. It creates the CA on this host. Then run
@@ -80,7 +81,7 @@ func newClusterCreateCommand(t *tool) *cobra.Command {
 	o.bindDryRun(cmd)
 	o.bindParentCA(cmd)
 	cmd.Flags().StringVar(&o.Retention, provision.RetentionOption, "",
-		"How long to keep old revisions, such as 1h; joining hosts inherit the setting (default: no auto-compaction)")
+		"How long to keep old revisions, or 0 to keep all; joining hosts inherit the setting (default: 1h for a new cluster)")
 	cmd.Flags().BoolVar(&o.AutoRejoin, "auto-rejoin", false,
 		"Make a member whose data is missing or damaged replace itself; joining hosts inherit the setting")
 	cmd.Flags().BoolVar(&o.Autopilot, "autopilot", false,

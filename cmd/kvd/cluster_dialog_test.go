@@ -21,14 +21,14 @@ func lastLine(output string) string {
 	return strings.TrimSpace(lines[len(lines)-1])
 }
 
-func TestSettingUpThreeHostsPromptsOnce(t *testing.T) {
+func TestSettingUpThreeHostsNeverPrompts(t *testing.T) {
 	t.Parallel() // This test spends most of its time waiting.
 	one, two, three := newServiceHost(t, "one"), newServiceHost(t, "two"), newServiceHost(t, "three")
-	output := wantExit(t, withTerminalInput(t, one.operatorCommand(t, "create"), "\n"), 0,
-		"older than an hour? [Y/n]", `To undo this, run "kvd cluster reset --config-file=`+one.file+`"`, "Keep a copy",
+	output := wantExit(t, withTerminalInput(t, one.operatorCommand(t, "create"), ""), 0,
+		`To undo this, run "kvd cluster reset --config-file=`+one.file+`"`, "Keep a copy",
 		"The cluster has 1 member, TLS, authentication on; it tolerates no failure.")
 	token := tokenWord.FindString(output)
-	if strings.Count(output, question) != 1 || strings.Count(output, "kvd cluster join") != 1 || lastLine(output) != "kvd cluster join "+token {
+	if strings.Contains(output, question) || strings.Count(output, "kvd cluster join") != 1 || lastLine(output) != "kvd cluster join "+token {
 		t.Errorf("the output is\n%s", output)
 	}
 
@@ -59,15 +59,17 @@ func TestSettingUpThreeHostsPromptsOnce(t *testing.T) {
 	wantExit(t, three.operatorCommand(t, "reset", "--yes"), 78, "kvctl member remove ")
 }
 
-func TestCompactionIsEnabledOnlyOnRequestAndThenInherited(t *testing.T) {
+func TestCompactionIsEnabledByDefaultAndInherited(t *testing.T) {
 	t.Parallel()
 	one, two := newServiceHost(t, "one"), newTestHost(t, "two")
-	wantExit(t, one.operatorCommand(t, "create"), 0, "Old revisions are kept")
-	declines := newServiceHost(t, "declines")
-	wantExit(t, withTerminalInput(t, declines.operatorCommand(t, "create", "--no-start"), "n\n"), 0, "[Y/n]")
-	for _, h := range []*testHost{one, declines} {
-		if text := h.configText(t); strings.Contains(text, provision.RetentionOption) {
-			t.Errorf("%s has\n%s", h.name, text)
+	wantExit(t, one.operatorCommand(t, "create"), 0)
+	testkit.Contains(t, one.configText(t), provision.RetentionOption+` = "1h"`)
+	for _, own := range []string{provision.RetentionOption + " = \"0\"\n", "auto-compaction-mode = \"revision\"\n"} {
+		h := newTestHost(t, "own")
+		h.addConfig(t, own)
+		h.mustRunCluster(t, startManually, "create")
+		if text := testkit.Read(t, h.clusterFile()); strings.Contains(text, provision.RetentionOption) {
+			t.Errorf("beside %s the command has written\n%s", own, text)
 		}
 	}
 	one.addConfig(t, provision.RetentionOption+" = \"5m\"\n")
@@ -79,7 +81,7 @@ func TestCompactionIsEnabledOnlyOnRequestAndThenInherited(t *testing.T) {
 
 	told := newTestHost(t, "told")
 	wantExit(t, told.clusterCommand(t, "create", "--"+provision.RetentionOption+"=long"), 78, "such as 1h")
-	told.mustRunCluster(t, provision.RetentionOption+` = "5m"`, "create", "--"+provision.RetentionOption+"=5m")
+	told.mustRunCluster(t, provision.RetentionOption+` = "0"`, "create", "--"+provision.RetentionOption+"=0")
 }
 
 func TestResetUndoesCreateAndDeletesNothing(t *testing.T) {

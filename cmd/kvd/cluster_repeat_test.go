@@ -135,7 +135,7 @@ func TestSettingsInTheMainFileStayThere(t *testing.T) {
 	h := newServiceHost(t, "one")
 	template := testkit.Read(t, h.file)
 	wantExit(t, h.operatorCommand(t, "create"), 0)
-	h.addConfig(t, "\n"+testkit.Read(t, h.clusterFile()))
+	h.addConfig(t, "\n"+strings.Replace(testkit.Read(t, h.clusterFile()), "auto-compaction-retention = \"1h\"\n", "", 1))
 	testkit.Must(t, os.RemoveAll(filepath.Dir(h.clusterFile())))
 	wantUnchanged(t, func() { wantExit(t, h.operatorCommand(t, "create"), 0, alreadySetUp) }, h)
 

@@ -7,6 +7,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io/fs"
 	"net"
@@ -21,6 +22,7 @@ import (
 	"testing"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/internal/client/apiclient"
@@ -124,10 +126,7 @@ func createCluster(t *testing.T) (h *testHost, token string) {
 	h = newTestHost(t, "one")
 	h.mustRunCluster(t, startManually, "create")
 	h.start(t).awaitLine(t, "ready to serve client requests")
-	output := h.mustRunCluster(t, "kvd cluster join kvd1-", "create")
-	// Without compaction, the database eventually fills up.
-	testkit.Contains(t, output, `auto-compaction-retention = "1h"`)
-	return h, tokenWord.FindString(output)
+	return h, tokenWord.FindString(h.mustRunCluster(t, "kvd cluster join kvd1-", "create"))
 }
 
 func TestCreateAndTwoJoinsFormCluster(t *testing.T) {
@@ -177,7 +176,7 @@ func TestCreateAndTwoJoinsFormCluster(t *testing.T) {
 	certifyWithParentCA(t, one, others...)
 }
 
-func TestCreateKeepsDataOfRunningMember(t *testing.T) {
+func TestCreateSecuresARunningMemberAndKeepsItsData(t *testing.T) {
 	t.Parallel()
 	one := newTestHost(t, "one")
 	one.address = "127.0.0.2" // the address at which other hosts reach it
@@ -199,11 +198,27 @@ func TestCreateKeepsDataOfRunningMember(t *testing.T) {
 	one.mustRunCluster(t, startManually, "create")
 	member.stop(t)
 	wantExit(t, one.clusterCommand(t, "create"), 0, startManually)
+	member = one.start(t)
+	member.awaitLine(t, "ready to serve client requests")
+	output := one.mustRunCluster(t, "TLS, authentication on", "create")
+	token := tokenWord.FindString(output)
+	one.wantGreeting(t)
+	if conn, err := net.Dial("tcp", "127.0.0.1:"+one.userPort); err == nil {
+		conn.Close()
+		t.Error("the plaintext port is still open")
+	}
+	// The member has a history, so auto-compaction is only suggested.
+	testkit.Contains(t, output, "Old revisions are kept")
+
+	// The manual's way to keep local clients that have a password.
+	member.stop(t)
+	listen := `listen-client-urls = "https://127.0.0.2:` + one.userPort
+	edited := strings.Replace(testkit.Read(t, one.clusterFile()), listen, listen+","+plain, 1)
+	testkit.Must(t, os.WriteFile(one.clusterFile(), []byte(edited), 0o600))
 	one.start(t).awaitLine(t, "ready to serve client requests")
-	token := tokenWord.FindString(one.mustRunCluster(t, "kvd cluster join kvd1-", "create"))
-	got := testkit.Value(dial(t, plain).Get(boundedContext(t), "greeting"))(t)
-	if got.Count != 1 {
-		t.Error("the data is gone")
+	one.mustRunCluster(t, alreadySetUp, "create")
+	if _, err := dial(t, plain).Get(boundedContext(t), "greeting"); !errors.Is(err, rpctypes.ErrUserEmpty) {
+		t.Errorf("an anonymous read has returned the error %v", err)
 	}
 	two := newTestHost(t, "two")
 	two.join(t, token)
@@ -213,6 +228,16 @@ func TestCreateKeepsDataOfRunningMember(t *testing.T) {
 			t.Errorf("%s is at %s", m.Name, m.PeerURLs)
 		}
 	}
+}
+
+func TestCreateEnablesCompactionOnAHostThatWasOnlyStarted(t *testing.T) {
+	t.Parallel()
+	h := newTestHost(t, "one")
+	plain := "http://127.0.0.1:" + h.userPort
+	launch(t, command(t, nil, "--config-file="+h.file, "--listen-client-urls="+plain, "--advertise-client-urls="+plain,
+		"--listen-peer-urls=http://127.0.0.1:"+h.peerPort)).awaitLine(t, "ready to serve client requests")
+	h.mustRunCluster(t, "Its clients will need TLS", "create")
+	testkit.Contains(t, h.configText(t), `auto-compaction-retention = "1h"`)
 }
 
 // files lists the files in the host's directories.

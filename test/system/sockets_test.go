@@ -227,7 +227,7 @@ func (h *host) checkMismatch() {
 func (h *host) checkSocketKeepsTLS() {
 	h.run(`openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 3 -subj /CN=one -addext subjectAltName=IP:10.9.0.1 \
 		-keyout /etc/kvd/one.key -out /etc/kvd/one.crt && chown kvd /etc/kvd/one.key`)
-	h.setConfig(`cert-file = "/etc/kvd/one.crt"`, `key-file = "/etc/kvd/one.key"`, `trusted-ca-file = "/etc/kvd/one.crt"`, "client-cert-auth = true")
+	h.setConfig(`cert-file = "/etc/kvd/one.crt"`, `key-file = "/etc/kvd/one.key"`, `trusted-ca-file = "/etc/kvd/one.crt"`)
 	h.write(socketDropIn, "[Socket]\nListenStream=\nListenStream=10.9.0.1:2379\n")
 	h.expectFailure(78, "systemctl daemon-reload; kvd config check", "without TLS", `listen-client-urls = "https://10.9.0.1:2379"`)
 	h.expectFailure(1, "systemctl restart kvd")
@@ -248,7 +248,7 @@ func (h *host) checkInstanceSockets() {
 
 func (h *host) checkCreateWithSockets() {
 	h.expect("kvd cluster create --address=10.9.0.1 --yes", "kvd cluster join")
-	h.expectSockets("10.9.0.1:2379", "10.9.0.1:2380", "127.0.0.1:2379")
+	h.expectSockets("10.9.0.1:2379", "10.9.0.1:2380")
 	h.expect("kvctl get greeting", "hello")
 	h.run("kill $(systemctl show --value -p MainPID kvd)") // it exits with 0, as a removed member does
 	h.expectSockets()

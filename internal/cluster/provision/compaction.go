@@ -1,10 +1,9 @@
 package provision
 
 import (
+	"context"
 	"fmt"
 	"os"
-	"slices"
-	"strings"
 
 	"kvd/internal/base/bounded"
 	"kvd/internal/config"
@@ -14,7 +13,7 @@ const (
 	// RetentionOption is the name of both the daemon option and the flag of "kvd cluster create".
 	RetentionOption  = "auto-compaction-retention"
 	modeOption       = "auto-compaction-mode"
-	offeredRetention = "1h"
+	defaultRetention = "1h"
 )
 
 // checkRetention rejects a retention value that the member would reject at startup.
@@ -29,19 +28,21 @@ func checkRetention(value string) error {
 	return nil
 }
 
-// offerCompaction asks an interactive user whether a new, empty cluster should use auto-compaction.
-// It is never enabled without consent, because clients may rely on old revisions or, like
-// Kubernetes, run compaction themselves.
-func (c creation) offerCompaction() {
-	if !c.Interactive() || c.options.Retention != "" || c.config.setsCompaction() {
-		return
+// compactionSettings returns the retention that the flag requests, or else the default for an unused host
+// that has none. The default never discards a history that clients may already rely on.
+func (f creationFacts) compactionSettings() []config.Setting {
+	setsCompaction := f.config.Given(RetentionOption) || f.config.Given(modeOption)
+	switch {
+	case f.options.Retention != "":
+		return []config.Setting{{Name: RetentionOption, Value: f.options.Retention}}
+	case f.isUnused && !setsCompaction:
+		return []config.Setting{{Name: RetentionOption, Value: defaultRetention}}
 	}
-	c.Printf("Every write keeps the previous revision, so the database fills up unless old\nrevisions are compacted.")
-	reply, replied := c.Prompt("Automatically compact revisions older than an hour? [Y/n]")
-	if replied && slices.Contains([]string{"", "y", "yes"}, strings.ToLower(reply)) {
-		c.options.Retention = offeredRetention
-		c.config.planned = append(c.config.planned, config.Setting{Name: RetentionOption, Value: offeredRetention})
-	}
+	return nil
 }
 
-func (f *configFile) setsCompaction() bool { return f.Given(RetentionOption) || f.Given(modeOption) }
+// hasNoHistory reports whether the local member confirms that no key was ever written.
+func (c creation) hasNoHistory(ctx context.Context) bool {
+	revision, err := c.member.revision(ctx)
+	return err == nil && revision == 1
+}

@@ -40,6 +40,7 @@ type creationFacts struct {
 	lostCertificates bool
 	isSingle         bool  // the local member is the only one
 	membersErr       error // why isSingle is unknown
+	isUnused         bool  // the host has no cluster settings, and no key was ever written on it
 }
 
 func observeCreation(ctx context.Context, s setup, token string) (observation, error) {
@@ -51,6 +52,7 @@ func observeCreation(ctx context.Context, s setup, token string) (observation, e
 	if s.hasData() && (!f.hasKeys || f.migrated) {
 		f.isSingle, f.membersErr = f.isSingleMember(ctx)
 	}
+	f.isUnused = !s.configured() && (!s.hasData() || f.isSingle && f.hasNoHistory(ctx))
 	return f, err
 }
 
@@ -96,7 +98,6 @@ func (f creationFacts) draft(ctx context.Context, d decision) (task, []error) {
 	if f.hasData() && f.hasKeys {
 		problems = append(problems, f.checkRoleUnchanged()...)
 	}
-	var alsoListen []string
 	switch d.route {
 	case routeMigrate:
 		return planMigration(ctx, f.setup, f.hasKeys)
@@ -105,14 +106,9 @@ func (f creationFacts) draft(ctx context.Context, d decision) (task, []error) {
 		return task{show: m.showReissue, act: m.reissue}, append(problems, more...)
 	case routeMove:
 		return task{show: f.show, act: f.act}, append(problems, f.planMove()...)
-	case routeConvert:
-		// Existing clients are all on this host, and continue to connect without TLS.
-		if !f.config.Given("listen-client-urls") {
-			alsoListen = []string{f.options.plaintextURL()}
-		}
 	default:
 	}
-	settings := append(f.memberSettings(alsoListen...), f.bootstrapSettings(f.token)...)
+	settings := slices.Concat(f.memberSettings(), f.bootstrapSettings(f.token), f.compactionSettings())
 	return task{show: f.show, act: f.act}, append(problems, f.planSettings(settings)...)
 }
 
@@ -139,9 +135,6 @@ func (c creation) isSingleMember(ctx context.Context) (bool, error) {
 // bootstrapSettings returns the settings that only the first member has.
 func (c creation) bootstrapSettings(token string) (settings []config.Setting) {
 	settings = c.options.roleSettings()
-	if c.options.Retention != "" {
-		settings = append(settings, config.Setting{Name: RetentionOption, Value: c.options.Retention})
-	}
 	// A unique token gives every cluster its own ID.
 	isNew := !c.hasData() || !c.configured()
 	if isNew && !c.config.Given("initial-cluster-token") {
@@ -158,15 +151,11 @@ func (c creation) show(ctx context.Context) (asks bool, err error) {
 		c.showDryRun(c.remainingSteps(ctx))
 		return false, nil
 	}
-	first := !c.configured()
-	createsMember := first && !c.hasData()
-	convertsMember := first && c.hasData()
-	if createsMember {
-		c.offerCompaction()
-	}
+	convertsMember := !c.configured() && c.hasData()
 	c.showChanges()
 	if convertsMember {
-		c.Printf("The running member will be restarted. It keeps its data.")
+		c.Printf("The running member will be restarted. It keeps its data. Its clients will need TLS,\n" +
+			"a certificate (kvctl client-certificate) and a role.")
 	}
 	return c.config.hasChanges() && (c.options.Ask || convertsMember), nil
 }
@@ -248,24 +237,12 @@ func (c creation) finish(ctx context.Context) error {
 	return nil
 }
 
-// enableAuth enables authentication, unless that would lock out local clients that connect without
-// TLS.
+// enableAuth enables authentication if it is disabled.
 func (c creation) enableAuth(ctx context.Context) error {
 	if enabled, err := c.member.authEnabled(ctx); err != nil || enabled {
 		return err
 	}
-	if c.hasPlaintextURL(c.config.Config) {
-		c.Printf("Local clients can still connect to %s without authentication. Once they have certificates\n"+
-			"(kvctl client-certificate), enable authentication: kvctl user add root --no-password; "+
-			"kvctl user grant-role root root; kvctl auth enable", c.options.plaintextURL())
-		return nil
-	}
 	return c.member.enableAuth(ctx)
-}
-
-// hasPlaintextURL reports whether local clients can connect without TLS under a configuration.
-func (c creation) hasPlaintextURL(under *config.Config) bool {
-	return slices.Contains(config.URLStrings(under.Listen.Client), c.options.plaintextURL())
 }
 
 // certify has the parent CA sign the cluster's CA, if --ca-cert names a parent CA that has not
@@ -299,7 +276,7 @@ func (c creation) printToken(ctx context.Context) error {
 	if !c.config.Given(RetentionOption) {
 		c.Printf("Old revisions are kept, and use space, until they are compacted. To enable\n"+
 			"auto-compaction, add this line to %s on each host:\n\n  %s = %q\n",
-			c.config.path, RetentionOption, offeredRetention)
+			c.config.path, RetentionOption, defaultRetention)
 	}
 	if c.usesBuiltinCA() {
 		c.Printf("The CA keys are in %s. Keep a copy until a second\n"+

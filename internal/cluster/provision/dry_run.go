@@ -85,9 +85,7 @@ func (c creation) remainingSteps(ctx context.Context) (remaining steps) {
 		hasAuth, _ = c.member.authEnabled(ctx)
 		isSigned = o.parentCA != nil && c.parentCAMember(ctx).IsSigned()
 	}
-	planned, err := c.config.preview()
-	keepsPlaintext := err == nil && c.hasPlaintextURL(planned)
-	remaining.add(!hasAuth && !keepsPlaintext && !c.config.moved(), "enable authentication")
+	remaining.add(!hasAuth && !c.config.moved(), "enable authentication")
 	remaining.add(o.parentCA != nil && !isSigned, "have the parent CA sign the cluster's CA")
 	return remaining
 }

@@ -149,12 +149,6 @@ func (o *Options) clientURL() string {
 	return "https://" + net.JoinHostPort(o.Address, fmt.Sprint(o.ClientPort))
 }
 
-// plaintextURL returns the URL at which local clients reached the member before it had
-// certificates.
-func (o *Options) plaintextURL() string {
-	return fmt.Sprintf("http://127.0.0.1:%d", o.ClientPort)
-}
-
 // resetCommand returns the "kvd cluster reset" command line that matches these options.
 func (o *Options) resetCommand() string {
 	command := "kvd cluster reset"

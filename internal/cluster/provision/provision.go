@@ -169,9 +169,8 @@ func (s setup) isServing() bool {
 	return s.member.isRunning() && accepts("tcp", s.options.peerAddress())
 }
 
-// memberSettings returns the settings that every member needs. alsoListen lists additional client
-// URLs.
-func (s setup) memberSettings(alsoListen ...string) []config.Setting {
+// memberSettings returns the settings that every member needs.
+func (s setup) memberSettings() []config.Setting {
 	o := s.options
 	file := s.data.tlsPath
 	client := file(pki.ClientFile)
@@ -188,7 +187,7 @@ func (s setup) memberSettings(alsoListen ...string) []config.Setting {
 		members = e.caFile
 		more = []config.Setting{{Name: "peer-cert-allowed-hostname", Value: e.hostname}}
 	}
-	listen := strings.Join(append([]string{o.clientURL()}, alsoListen...), ",")
+	listen := o.clientURL()
 	if given := config.URLStrings(s.config.Listen.Client); s.config.Given("listen-client-urls") && slices.Contains(given, listen) {
 		listen = strings.Join(given, ",") // Keep the additional URLs that are already configured.
 	}
