@@ -248,8 +248,9 @@ type Auth struct {
 	SystemUsers []string
 	// RootPasswordFile holds the password with which a new cluster enables authentication.
 	RootPasswordFile string
-	// UnreadPasswordVariable names a variable, such as Bitnami's ETCD_ROOT_PASSWORD, that the operator may expect to do so.
-	UnreadPasswordVariable string
+	// MissingPassword says why a setting that asks for a root password, such as Bitnami's ETCD_ROOT_PASSWORD,
+	// supplies none. It is empty if there is no such setting.
+	MissingPassword string
 }
 
 // Compaction holds the options for requested and automatic compaction.

@@ -63,7 +63,6 @@ func (l *loader) derive(host func() (string, error)) {
 	l.deriveRetention()
 	l.deriveCredentials()
 	l.deriveLocalSocket()
-	l.derivePeerAuth()
 }
 
 // localSocket is the name of the Unix socket in the unit's runtime directory.

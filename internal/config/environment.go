@@ -39,9 +39,6 @@ func (l *loader) readEnvironment() {
 	}
 	for _, name := range slices.Sorted(maps.Keys(l.environ)) {
 		text := l.environ[name]
-		if strings.HasPrefix(name, etcdPrefix) && strings.Contains(name, "ROOT_PASSWORD") && text != "" {
-			l.config.Auth.UnreadPasswordVariable = name
-		}
 		if suffix, etcd := strings.CutPrefix(name, etcdPrefix); etcd && !l.asEtcd {
 			l.warnAboutEtcdVariable(name, variablePrefix+suffix, byVariable)
 			continue
@@ -76,6 +73,28 @@ func (l *loader) warnAboutEtcdVariable(name, ours string, byVariable map[string]
 		return
 	}
 	l.config.warn("%s is not read; kvd's name for it is %s", name, ours)
+}
+
+// missingPassword returns the value of Auth.MissingPassword. An empty value counts, because it is usually the
+// result of a template or a shell that has lacked the secret.
+func (l *loader) missingPassword() string {
+	const option = "initial-root-password-file"
+	if from := l.config.Origin(option); from.Layer == FromFlag && l.config.Auth.RootPasswordFile == "" {
+		return from.Place + " is empty"
+	}
+	// Bitnami's image takes an empty password together with this variable as a request for an open cluster.
+	allowsNone := slices.Contains([]string{"yes", "true", "1"}, strings.ToLower(l.getenv("ALLOW_NONE_AUTHENTICATION")))
+	for _, name := range slices.Sorted(maps.Keys(l.environ)) {
+		isEmpty := l.environ[name] == ""
+		isForEtcd := strings.HasPrefix(name, etcdPrefix) && strings.Contains(name, "ROOT_PASSWORD")
+		switch {
+		case isForEtcd && (!isEmpty || !allowsNone):
+			return "kvd does not read " + name
+		case name == l.names[option].variable() && isEmpty:
+			return name + " is empty"
+		}
+	}
+	return ""
 }
 
 // checkReplacedEtcd rejects a first start that would put its data outside its volume, or that

@@ -50,6 +50,7 @@ func (l *loader) finish(line commandLine, host func() (string, error)) (*Config,
 	if l.config.legacy.version && len(l.errs) == 0 {
 		return nil, ErrVersion
 	}
+	l.config.Auth.MissingPassword = l.missingPassword()
 	l.checkPaths()
 	l.derive(host)
 	l.checkRemovedOptions()
@@ -57,6 +58,7 @@ func (l *loader) finish(line commandLine, host func() (string, error)) (*Config,
 	l.checkReplacedEtcd()
 	if !l.unreadable { // otherwise the rules would check values that the file overrides
 		l.checkRules()
+		l.checkIgnoredCertAuth(line)
 	}
 	if len(l.errs) > 0 {
 		slices.SortStableFunc(l.errs, compareErrors)

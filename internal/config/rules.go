@@ -43,7 +43,8 @@ func (l *loader) reject(problem, suggestion string, options ...string) {
 // checkRules reports values that are out of range or that conflict.
 func (l *loader) checkRules() {
 	for _, check := range []func(*Config, rejectFunc){
-		checkLog, checkBindable, checkUI, checkURLs, checkCluster, checkRaft, checkTLS, checkFeatures, checkSpace, checkProxy,
+		checkLog, checkBindable, checkUI, checkURLs, checkCluster, checkRaft, checkTLS, checkCertAuth,
+		checkFeatures, checkSpace, checkProxy,
 	} {
 		check(l.config, l.reject)
 	}

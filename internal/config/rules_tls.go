@@ -6,8 +6,10 @@ import (
 	"encoding/pem"
 	"errors"
 	"fmt"
+	"maps"
 	"net/url"
 	"slices"
+	"strconv"
 	"strings"
 
 	"kvd/internal/base/pemfile"
@@ -66,23 +68,73 @@ func firstSecure(all []url.URL) *url.URL {
 	return nil
 }
 
-// derivePeerAuth disables peer certificate verification with peer-auto-tls, as etcd does. Without a
-// CA file, every member would reject the others' self-signed certificates, and no leader could be
-// elected.
-func (l *loader) derivePeerAuth() {
-	side := l.config.PeerTLS
+// checkCertAuth rejects a request for client certificates that would have no effect. etcd starts with each of these
+// settings, and accepts any client. A plaintext URL beside a TLS URL is allowed, because a migration to TLS needs both.
+func checkCertAuth(c *Config, reject rejectFunc) {
+	clients, peers := c.ClientTLS, c.PeerTLS
+	clientsUseTLS := firstSecure(c.Listen.clients()) != nil
+	peersUseTLS := firstSecure(c.Listen.Peer) != nil
+	// The default peer URL is on loopback, and a single member often keeps it beside a cluster's TLS settings.
+	expectsPeers := c.Given("listen-peer-urls") && c.Proxy.Mode == "off"
+	isSelfSigned := peers.Auto && peers.empty()
+
+	if clients.ClientCertAuth && !clientsUseTLS {
+		reject("client-cert-auth cannot be enforced without TLS, so any client would be accepted",
+			"use https:// in listen-client-urls, or remove client-cert-auth",
+			"client-cert-auth", "listen-client-urls", "listen-client-http-urls")
+	}
 	switch {
-	case !side.Auto || !side.empty():
-	case side.TrustedCAFile != "":
-		l.config.warn("with peer-auto-tls, each member has a self-signed certificate and is accepted only if " +
-			"peer-trusted-ca-file contains it; remove one of the two options")
-	case side.ClientCertAuth:
-		l.derived("peer-client-cert-auth", "peer-auto-tls", "false")
-		l.config.warn("peer-client-cert-auth has no effect with peer-auto-tls, because self-signed certificates cannot " +
-			"be verified: any host that can reach the peer port is accepted as a member; " +
-			"set peer-cert-file, peer-key-file and peer-trusted-ca-file, or use the built-in CA (kvd cluster create)")
+	case !peers.ClientCertAuth:
+	case isSelfSigned && peers.TrustedCAFile == "":
+		reject("peer-client-cert-auth cannot verify the self-signed certificates of peer-auto-tls, "+
+			"so any host would be accepted as a member",
+			"set peer-cert-file, peer-key-file and peer-trusted-ca-file, or remove peer-client-cert-auth",
+			"peer-client-cert-auth", "peer-auto-tls", "peer-cert-file", "peer-key-file", "peer-trusted-ca-file")
+	case expectsPeers && !peersUseTLS:
+		reject("peer-client-cert-auth cannot be enforced without TLS, so any host would be accepted as a member",
+			"add an https:// URL to listen-peer-urls, or remove peer-client-cert-auth", "peer-client-cert-auth", "listen-peer-urls")
+	}
+
+	checkNames := func(option, prefix string, isUnchecked bool) {
+		if isUnchecked {
+			reject(option+" is not checked, because no certificate is requested, so any host would be accepted",
+				"set "+prefix+"trusted-ca-file, or remove "+option, option, prefix+"trusted-ca-file", prefix+"client-cert-auth")
+		}
+	}
+	checkNames("client-cert-allowed-hostname", "", len(clients.AllowedHostnames) > 0 && clientsUseTLS && !clients.areRequired())
+	checkNames("peer-cert-allowed-hostname", "peer-", len(peers.AllowedHostnames) > 0 && peersUseTLS && !peers.areRequired())
+	checkNames("peer-cert-allowed-cn", "peer-", len(peers.AllowedCNs) > 0 && peersUseTLS && !peers.areRequired())
+}
+
+// checkIgnoredCertAuth rejects a request for client certificates in a source that is not read: an ETCD_ variable under
+// kvd's rules, or any flag or variable beside a file in etcd's format. A tool does not have the service's environment.
+func (l *loader) checkIgnoredCertAuth(line commandLine) {
+	c := l.config
+	sides := map[string]Certificates{"client-cert-auth": c.ClientTLS, "peer-client-cert-auth": c.PeerTLS}
+	for _, name := range slices.Sorted(maps.Keys(sides)) {
+		isChosen := c.Given(name) && !l.etcdFile
+		if l.forTool || sides[name].areRequired() || isChosen {
+			continue
+		}
+		ours := l.names[name].variable()
+		remedy := "rename the ETCD_ variables to " + ours + " and so on, or remove it"
+		if l.etcdFile {
+			remedy = "set it in " + c.File + ", or remove it"
+		}
+		check := func(from location, text string) {
+			if isOn, _ := strconv.ParseBool(text); isOn {
+				l.errs = append(l.errs, from.newError(name, "this setting is not read, so no certificate would be required", remedy))
+			}
+		}
+		flag, _ := line.last(name)
+		check(atFlag(name), flag)
+		check(atVariable(ours), l.getenv(ours))
+		check(atVariable(etcdVariable(name)), l.getenv(etcdVariable(name)))
 	}
 }
+
+// areRequired reports whether the side's TLS ports require a client certificate.
+func (c Certificates) areRequired() bool { return c.ClientCertAuth || c.TrustedCAFile != "" }
 
 // empty reports whether neither a certificate nor a key is configured.
 func (c Certificates) empty() bool { return c.CertFile == "" && c.KeyFile == "" }

@@ -6,31 +6,79 @@ import (
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"encoding/pem"
+	"fmt"
 	"math/big"
-	"os"
 	"strings"
 	"testing"
 
 	"kvd/internal/testkit"
 )
 
-func TestPeerCertificateAuthIsDisabledOnlyIfUnverifiable(t *testing.T) {
-	for _, c := range []struct {
-		more    []string
-		asked   bool
-		warning string
-	}{
-		{nil, false, "peer-client-cert-auth has no effect with peer-auto-tls"},
-		{[]string{"--peer-trusted-ca-file=/ca"}, true, "only if peer-trusted-ca-file contains it"},
-		{[]string{"--peer-cert-file=/crt", "--peer-key-file=/key"}, true, ""},
+func TestRequestForClientCertificatesIsEnforcedOrRejected(t *testing.T) {
+	const (
+		clients  = " --cert-file=/crt --key-file=/key --advertise-client-urls=https://a:1 --listen-client-urls=https://127.0.0.1:1"
+		peerURL  = " --listen-peer-urls=https://127.0.0.1:2"
+		peers    = " --peer-cert-file=/crt --peer-key-file=/key" + peerURL
+		autoPeer = "--peer-auto-tls --peer-client-cert-auth" + peerURL
+	)
+	for args, want := range map[string]string{
+		autoPeer:                                 "cannot verify the self-signed certificates",
+		autoPeer + " --peer-trusted-ca-file=/ca": "",
+		autoPeer + peers:                         "",
+		"--peer-auto-tls" + peerURL:              "",
+
+		"--client-cert-auth --cert-file=/crt --key-file=/key":           "use https:// in listen-client-urls",
+		"--client-cert-auth" + clients + ",http://127.0.0.1:1":          "",
+		"--peer-client-cert-auth --listen-peer-urls=http://127.0.0.1:2": "add an https:// URL to listen-peer-urls",
+		"--peer-client-cert-auth" + peers + ",http://127.0.0.1:2":       "",
+		"--peer-client-cert-auth":                                       "",
+
+		"--client-cert-allowed-hostname=a" + clients:                       "set trusted-ca-file",
+		"--client-cert-allowed-hostname=a --trusted-ca-file=/ca" + clients: "",
+		"--peer-cert-allowed-cn=a" + peers:                                 "set peer-trusted-ca-file",
+		"--peer-cert-allowed-hostname=a" + peers:                           "set peer-trusted-ca-file",
+		"--peer-cert-allowed-cn=a --peer-client-cert-auth" + peers:         "",
 	} {
-		args := append([]string{"--peer-auto-tls", "--peer-client-cert-auth"}, c.more...)
-		loaded := testkit.Value(Load(args, nil, func(string) ([]byte, error) { return nil, os.ErrNotExist }))(t)
-		said := strings.Join(loaded.Warnings, "\n")
-		if loaded.PeerTLS.ClientCertAuth != c.asked || !strings.Contains(said, c.warning) || c.warning == "" && strings.Contains(said, "peer-auto-tls") {
-			t.Errorf("%q: ClientCertAuth is %v, with the warnings %q", c.more, loaded.PeerTLS.ClientCertAuth, said)
+		c, err := sources{args: strings.Fields(args)}.load()
+		if (err != nil) != (want != "") || !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("%s: got the error %v, want %q", args, err, want)
+		}
+		if err == nil && c.PeerTLS.ClientCertAuth != strings.Contains(args, "--peer-client-cert-auth") {
+			t.Errorf("%s: peer-client-cert-auth is %v", args, c.PeerTLS.ClientCertAuth)
 		}
 	}
+}
+
+func TestRequestForClientCertificatesInAnIgnoredPlaceIsRejected(t *testing.T) {
+	const nested = "peer-transport-security: {client-cert-auth: true}\n"
+	there := files{
+		"/own.toml": "", "/chosen.toml": "client-cert-auth = false", "/open.yml": "client-transport-security: {client-cert-auth: false}",
+		"/nested.yml": nested, "/top.yml": "peer-client-cert-auth: yes", "/both.yml": nested + "peer-client-cert-auth: true",
+		"/off.yml": "client-cert-auth: false",
+	}
+	for _, c := range []struct{ args, environ, want string }{
+		{"--config-file=/own.toml", "ETCD_CLIENT_CERT_AUTH=true", "rename the ETCD_ variables to KVD_CLIENT_CERT_AUTH"},
+		{"--config-file=/own.toml", "ETCD_CLIENT_CERT_AUTH=false", ""},
+		{"--config-file=/own.toml --trusted-ca-file=/ca", "ETCD_CLIENT_CERT_AUTH=true", ""},
+		{"--config-file=/chosen.toml", "ETCD_CLIENT_CERT_AUTH=true", ""},
+		{"--config-file=/open.yml --client-cert-auth", "", "set it in /open.yml"},
+		{"--config-file=/open.yml", "ETCD_PEER_CLIENT_CERT_AUTH=true", "set it in /open.yml"},
+		{"--config-file=/open.yml", "KVD_CLIENT_CERT_AUTH=true", "set it in /open.yml"},
+		{"--config-file=/nested.yml --peer-client-cert-auth", "", ""},
+		{"--config-file=/top.yml", "", "it belongs below peer-transport-security"},
+		{"--config-file=/both.yml", "", ""},
+		{"--config-file=/off.yml", "", ""},
+	} {
+		_, err := LoadAsEtcd(strings.Fields(c.args), strings.Fields(c.environ), there.read)
+		if (err != nil) != (c.want != "") || !strings.Contains(fmt.Sprint(err), c.want) {
+			t.Errorf("%s %s: got the error %v, want %q", c.environ, c.args, err, c.want)
+		}
+	}
+}
+
+func TestSelfSignedPeersWithATrustedCACauseAWarning(t *testing.T) {
+	c := mustLoad(t, sources{args: []string{"--peer-auto-tls", "--peer-trusted-ca-file=/ca"}})
+	testkit.Contains(t, strings.Join(c.Warnings, "\n"), "only if peer-trusted-ca-file contains it")
 }
 
 // The service would not start with such a certificate.

@@ -54,6 +54,10 @@ func (c *Config) warnAboutOddValues() {
 		c.warn("metrics %q is unknown; using basic", c.HTTP.Metrics)
 		c.HTTP.Metrics = "basic"
 	}
+	if peers := c.PeerTLS; peers.Auto && peers.empty() && peers.TrustedCAFile != "" {
+		c.warn("with peer-auto-tls, each member has a self-signed certificate and is accepted only if " +
+			"peer-trusted-ca-file contains it; remove one of the two options")
+	}
 	c.warnAboutUnusedTLS("the client URLs", c.Listen.clients(), c.ClientTLS)
 	c.warnAboutUnusedTLS("listen-peer-urls", c.Listen.Peer, c.PeerTLS)
 }

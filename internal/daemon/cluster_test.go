@@ -53,7 +53,6 @@ func TestClusterFormsWithEachKindOfPeerConnection(t *testing.T) {
 			"--peer-trusted-ca-file=" + a.CertFile, "--peer-client-cert-auth", "--peer-cert-allowed-cn=peer",
 		}},
 		"certificates of their own": {"https", []string{"--peer-auto-tls"}},
-		"their own, and asked for":  {"https", []string{"--peer-auto-tls", "--peer-client-cert-auth"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			// Self-signed certificates use P-521. The race detector makes their handshakes so slow that they time out on

@@ -214,8 +214,8 @@ func TestAProxyReportsTheClustersVersionsAndAlarms(t *testing.T) {
 	t.Parallel()
 	a, place := testkit.NewCA(t), testkit.FreeAddress(t)
 	a.Issue("front", testkit.CommonName(""))
-	own := []string{"--cert-file=" + a.File("front.crt"), "--key-file=" + a.File("front.key"), "--trusted-ca-file=" + a.CertFile, "--client-cert-auth"}
-	initial := start(t, append(flags(t.TempDir(), own...), "--listen-client-urls=https://"+place, "--advertise-client-urls=https://"+place)...)
+	own := []string{"--cert-file=" + a.File("front.crt"), "--key-file=" + a.File("front.key"), "--trusted-ca-file=" + a.CertFile}
+	initial := start(t, append(flags(t.TempDir(), own...), "--client-cert-auth", "--listen-client-urls=https://"+place, "--advertise-client-urls=https://"+place)...)
 	p := start(t, proxyFlags(t.TempDir(), "https://"+place, own...)...)
 	client := "http://" + p.client(t)
 	testkit.Eventually(t, "the proxy tells the versions", func() bool {

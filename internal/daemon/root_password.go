@@ -11,6 +11,7 @@ import (
 
 	"kvd/internal/api/credential"
 	"kvd/internal/base/clock"
+	"kvd/internal/config"
 	"kvd/internal/replica"
 	"kvd/internal/state"
 	"kvd/internal/state/auth"
@@ -26,24 +27,20 @@ import (
 
 const rootPasswordOption = "initial-root-password-file"
 
-// nextAuthCommand returns the command that brings a new cluster closer to authentication. It returns nil if
-// none is left, or if a client has ever written a key or made another change to the users.
+// nextAuthCommand returns the command that brings a new cluster closer to authentication. It returns nil once
+// authentication has been enabled, so it never undoes "auth disable". Keys, users and roles do not matter,
+// because any client can write them at an initial member that lacks the option.
 func nextAuthCommand(v *state.View, hash []byte) *state.Request {
-	// The auth revision begins at 1, and counts each change except enabling. Disabling therefore leaves
-	// at least 4.
-	revision := v.Users.Revision()
 	roles, exists := v.Users.RolesOf(auth.Root)
 	switch {
-	case v.Users.Enabled(), v.Keys.Revision() > 1:
+	case v.Users.WasEnabled():
 		return nil
-	case revision <= 1:
+	case !exists:
 		return &state.Request{AuthUserAdd: &pb.AuthUserAddRequest{Name: auth.Root, HashedPassword: base64.StdEncoding.EncodeToString(hash)}}
-	case revision == 2 && exists:
+	case !slices.Contains(roles, auth.Root):
 		return &state.Request{AuthUserGrantRole: &pb.AuthUserGrantRoleRequest{User: auth.Root, Role: auth.Root}}
-	case revision == 3 && slices.Contains(roles, auth.Root):
-		return &state.Request{AuthEnable: &pb.AuthEnableRequest{}}
 	}
-	return nil
+	return &state.Request{AuthEnable: &pb.AuthEnableRequest{}}
 }
 
 // mayUseRootPassword reports whether the option is set and the member was not restored.
@@ -64,15 +61,29 @@ func (m *memberRole) rootPassword() (string, error) {
 }
 
 // checkRootPassword lets a first start fail before it stores the peer URLs, which the remedy may change.
-func (m *memberRole) checkRootPassword() (err error) {
-	if m.config.Auth.RootPasswordFile != "" {
-		_, err = m.rootPassword()
+func (m *memberRole) checkRootPassword() error {
+	if m.config.Auth.RootPasswordFile == "" {
+		if err := missingPasswordError(m.config.Auth); err != nil {
+			return &ConfigError{err}
+		}
+		return nil
 	}
+	_, err := m.rootPassword()
 	return err
 }
 
-// secureNewCluster enables authentication if this is the first start of an initial member, and the cluster
-// is unused. It reports whether the cluster's root password is known to be the one in this member's file.
+// missingPasswordError returns an error if the settings ask for a root password, but supply none.
+func missingPasswordError(c config.Auth) error {
+	if c.RootPasswordFile != "" || c.MissingPassword == "" {
+		return nil
+	}
+	return fmt.Errorf("the new cluster would have no authentication, because %s; put the password in a file, and name that file "+
+		"in %s (KVD_INITIAL_ROOT_PASSWORD_FILE); to start without authentication, remove the setting",
+		c.MissingPassword, rootPasswordOption)
+}
+
+// secureNewCluster enables authentication if this is the first start of an initial member, and the cluster has
+// never had it. It reports whether the cluster's root password is known to be the one in this member's file.
 func (m *memberRole) secureNewCluster(ctx context.Context) (bool, error) {
 	if self, _ := m.replica.View().Members.Member(m.opened.ID); self.HasRun() || !m.mayUseRootPassword() {
 		return false, nil
@@ -141,9 +152,8 @@ func (m *memberRole) reportRootPassword(isUsed bool) {
 	isOpen := !m.info.authEnabled()
 	switch {
 	case c.RootPasswordFile == "":
-		if isOpen && c.UnreadPasswordVariable != "" {
-			m.logger.Warn("authentication is disabled, because kvd does not read " + c.UnreadPasswordVariable + "; " + remedy +
-				", or start a new cluster with " + rootPasswordOption + " (KVD_INITIAL_ROOT_PASSWORD_FILE)")
+		if isOpen && c.MissingPassword != "" {
+			m.logger.Warn("authentication is disabled: " + c.MissingPassword + ", and the cluster is not new; " + remedy)
 		}
 	case isOpen:
 		m.logger.Warn(rootPasswordOption + " was not used, because the cluster is not new; authentication is disabled until you " + remedy)

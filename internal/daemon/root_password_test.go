@@ -129,17 +129,24 @@ func TestMembersAgreeOnOneRootPassword(t *testing.T) {
 	}
 }
 
-func TestLateInitialMemberSecuresOnlyAnUnusedCluster(t *testing.T) {
+func TestLateInitialMemberSecuresAClusterThatNeverHadAuthentication(t *testing.T) {
 	t.Parallel()
 	t.Run("the others lack the option", func(t *testing.T) {
 		h := newThreeHosts(t)
 		h.start(t, 0, 1)
 		requireSecured(t, h.run(t, 2, passwordFlags(t, "secret")...))
 	})
-	t.Run("a key exists", func(t *testing.T) {
+	t.Run("a client has written a key, a role and a user", func(t *testing.T) {
 		h := newThreeHosts(t)
-		writeKey(t, h.start(t, 0, 1)[0], "key")
-		requireOpen(t, h.run(t, 2, passwordFlags(t, "secret")...))
+		open := h.start(t, 0, 1)[0]
+		writeKey(t, open, "key")
+		testkit.Value(open.dial(t).RoleAdd(t.Context(), "app"))(t)
+		testkit.Value(open.dial(t).UserAddWithOptions(t.Context(), "app", "", &clientv3.UserAddOptions{NoPassword: true}))(t)
+		late := h.run(t, 2, passwordFlags(t, "secret")...)
+		requireSecured(t, late)
+		if get(t, testkit.Value(dialAsRoot(t, late, "secret"))(t), "key") == "" {
+			t.Error("the key is gone")
+		}
 	})
 	t.Run("authentication was disabled", func(t *testing.T) {
 		h := newThreeHosts(t)
@@ -181,14 +188,42 @@ func TestRootPasswordFileIsRejectedWithPlaintextPorts(t *testing.T) {
 	testkit.Contains(t, fmt.Sprint(m.checkRootPassword()), "allow-insecure-listen")
 }
 
-func TestOnlyAnOpenMemberWarnsAboutBitnamisVariable(t *testing.T) {
+func TestSettingThatSuppliesNoPasswordFailsOnlyAFirstStart(t *testing.T) {
 	t.Parallel()
-	for _, option := range [][]string{nil, passwordFlags(t, "secret")} {
-		c := testkit.Value(config.Load(flags(t.TempDir(), option...), []string{"ETCD_ROOT_PASSWORD=hunter22"}, os.ReadFile))(t)
-		d := run(t, Inputs{Config: c})
-		d.ready(t)
-		if warned := d.log.has("start a new cluster with initial-root-password-file"); warned != (option == nil) || d.log.has("hunter22") {
-			t.Errorf("with %v, the member has warned: %t, or has logged the password", option, warned)
+	load := func(dir, environ string, more ...string) *config.Config {
+		return testkit.Value(config.Load(flags(dir, more...), strings.Fields(environ), os.ReadFile))(t)
+	}
+	used := t.TempDir()
+	testkit.Must(t, start(t, flags(used)...).stop(t))
+	for _, c := range []struct{ environ, flag, want string }{
+		{"ETCD_ROOT_PASSWORD=hunter22 ALLOW_NONE_AUTHENTICATION=yes", "", "does not read ETCD_ROOT_PASSWORD"},
+		{"ETCD_ROOT_PASSWORD_FILE=/password", "", "does not read ETCD_ROOT_PASSWORD_FILE"},
+		{"ETCD_ROOT_PASSWORD=", "", "does not read ETCD_ROOT_PASSWORD"},
+		{"KVD_INITIAL_ROOT_PASSWORD_FILE=", "", "KVD_INITIAL_ROOT_PASSWORD_FILE is empty"},
+		{"", "--initial-root-password-file=", "--initial-root-password-file is empty"},
+	} {
+		dir := t.TempDir()
+		first := load(dir, c.environ, strings.Fields(c.flag)...)
+		if found := fmt.Sprint(Validate(first)); !strings.Contains(found, c.want) {
+			t.Fatalf("%+v: the check has found %s", c, found)
+		}
+		err := run(t, Inputs{Config: first}).wait(t)
+		if _, isConfig := errors.AsType[*ConfigError](err); !isConfig || strings.Contains(err.Error(), "hunter22") {
+			t.Fatalf("%+v: got the error %v, want a ConfigError without the password", c, err)
+		}
+		testkit.Contains(t, err.Error(), c.want, "name that file in initial-root-password-file")
+
+		advised := run(t, Inputs{Config: load(dir, c.environ, passwordFlags(t, "secret")...)})
+		advised.ready(t)
+		requireSecured(t, advised)
+		testkit.Must(t, advised.stop(t))
+
+		old := run(t, Inputs{Config: load(used, c.environ, strings.Fields(c.flag)...)})
+		old.ready(t)
+		testkit.Must(t, old.stop(t))
+		if !old.log.has(c.want+", and the cluster is not new") || old.log.has("hunter22") {
+			t.Errorf("%+v: the member with data has not warned, or has logged the password", c)
 		}
 	}
+	run(t, Inputs{Config: load(t.TempDir(), "ETCD_ROOT_PASSWORD= ALLOW_NONE_AUTHENTICATION=yes")}).ready(t)
 }

@@ -121,7 +121,11 @@ func (v *validation) warn(format string, args ...any) {
 // checkRootPassword checks initial-root-password-file for a member without data.
 func (v *validation) checkRootPassword() {
 	file := v.config.Auth.RootPasswordFile
-	if rejoin, _ := bootstrap.ReadRejoin(v.config.Member.DataDir); file == "" || rejoin != nil {
+	if rejoin, _ := bootstrap.ReadRejoin(v.config.Member.DataDir); rejoin != nil {
+		return
+	}
+	if file == "" {
+		v.report(rootPasswordOption, missingPasswordError(v.config.Auth))
 		return
 	}
 	exposed := plaintextPorts{addresses: PlaintextURLs(v.config.Listen)}

@@ -29,9 +29,10 @@ func TestEngineDockerUsesTheImageAsEtcds(t *testing.T) {
 			listen  = "ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379"
 			advised = bitnami + " -e " + data + " -e " + listen + " -e ETCD_ADVERTISE_CLIENT_URLS=http://127.0.0.1:2379"
 		)
-		start(bitnami)
-		h.expect("docker logs etcd", data, listen)
-		h.expect("docker exec etcd kvctl doctor", data, listen, "set KVD_BACKUP")
+		h.expectFailure(78, "docker rm -f etcd; docker run --rm "+bitnami+" "+h.image, data)
+		start(bitnami + " -e " + data)
+		h.expect("docker logs etcd", listen)
+		h.expect("docker exec etcd kvctl doctor", listen, "set KVD_BACKUP")
 		start(advised)
 		h.waitFor("kvctl --endpoints=127.0.0.1:2379 put greeting hello", "OK")
 		start(advised)

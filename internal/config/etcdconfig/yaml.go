@@ -2,6 +2,7 @@ package etcdconfig
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -50,6 +51,7 @@ func (c *Config) readYAML(data []byte) error {
 	for _, p := range pairsOf(root) {
 		c.readTop(p)
 	}
+	c.rejectMisplacedCertAuth(root)
 	c.translateV34()
 	// etcd requires this option with flags and variables, but not in a file. kvd always requires
 	// it.
@@ -217,6 +219,29 @@ func (c *Config) readTop(p pair) {
 		return
 	}
 	c.readValue(name, name, p)
+}
+
+// rejectMisplacedCertAuth makes it an error that a request for client certificates is at the top level, where it is
+// ignored, unless the right group requires certificates too.
+func (c *Config) rejectMisplacedCertAuth(root *yaml.Node) {
+	isOn := func(text string) bool {
+		on, _ := strconv.ParseBool(text)
+		return on
+	}
+	textOf := func(name string) string { return cmp.Or(c.Settings[name], new(Setting)).Text }
+	for _, p := range pairsOf(root) {
+		name := p.name()
+		isRequest := (name == "client-cert-auth" || name == "peer-client-cert-auth") && isOn(c.yaml11Bool(name, p.value.Value))
+		if !isRequest || isOn(textOf(name)) || textOf(strings.TrimSuffix(name, "client-cert-auth")+"trusted-ca-file") != "" {
+			continue
+		}
+		for i := range c.Lost {
+			if c.Lost[i].From == c.place(name, p.key) {
+				c.Lost[i].Effect = OnEveryStart
+				c.Lost[i].Why += "; until then, no certificate is required"
+			}
+		}
+	}
 }
 
 // readGroup reads the keys of a mapping.

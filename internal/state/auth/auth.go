@@ -71,6 +71,7 @@ type View struct {
 	keys       []TokenKey         // copied on write
 	since      uint64             // revision at load time, or when authentication was last disabled
 	disabledAt uint64             // revision that last disabled authentication; 0 if that was before loading
+	wasEnabled bool               // the store has the row enabledKey, which only Enable and Disable write
 }
 
 // Users holds the users and roles.
@@ -119,6 +120,7 @@ func Load(r store.Reader) (*Users, error) {
 	case len(v) == 0:
 	case len(v) == 1 && v[0] <= 1:
 		us.current.enabled = v[0] == 1
+		us.current.wasEnabled = true
 	default:
 		return nil, fmt.Errorf("load auth: row %s holds %x, want 00 or 01", enabledKey, v)
 	}
@@ -209,6 +211,7 @@ func (us *Users) Enable(rows *store.Batch) error {
 		return ErrRootRoleMissing
 	}
 	us.current.enabled = true
+	us.current.wasEnabled = true
 	us.lastView = nil
 	rows.Put(store.Auth, []byte(enabledKey), []byte{1})
 	return nil
@@ -230,6 +233,9 @@ func (us *Users) Disable(rows *store.Batch) bool {
 
 // Enabled reports whether authentication is enabled.
 func (v *View) Enabled() bool { return v.enabled }
+
+// WasEnabled reports whether authentication is enabled or has ever been.
+func (v *View) WasEnabled() bool { return v.wasEnabled }
 
 // Revision returns the auth revision, which counts the changes to users and roles. It is 0 in a new
 // database.

@@ -36,7 +36,10 @@ func TestLoadReadsEnabledAndRevision(t *testing.T) {
 	} {
 		b, err := load(t, c.rows...)
 		if err != nil || b.Now().Enabled() != c.enabled || b.Now().Revision() != c.revision {
-			t.Errorf("%s: %+v, %v", name, b, err)
+			t.Fatalf("%s: %+v, %v", name, b, err)
+		}
+		if got := b.Now().WasEnabled(); got != (name == "on" || name == "off") {
+			t.Errorf("%s: WasEnabled is %v", name, got)
 		}
 	}
 }

@@ -47,7 +47,7 @@ func checkRelative(workDir, root string, dirs []string) error {
 
 // CheckOtherImages rejects an empty data directory in the container image if there is a member where
 // another etcd image keeps it by default. A container's settings do not name that place, because the
-// image did.
+// image did. It also rejects a directory in the container's own layer if a volume for Bitnami's image would stay unused.
 func CheckOtherImages(dataDir string) error {
 	if !InImage() {
 		return nil
@@ -69,7 +69,19 @@ func checkOtherImages(root, dataDir string) error {
 				"to start empty, remove that data or its volume", dataDir, dir)
 		}
 	}
+	if volume := BitnamiVolume(); volume != "" && futureMountPointOf(dataDir) == "/" {
+		return fmt.Errorf("kvd would keep its data in %s, which is lost when the container is recreated, and not in the volume "+
+			"for Bitnami's image; set ETCD_DATA_DIR=%s (KVD_DATA_DIR if the command is kvd), or remove that volume", dataDir, volume)
+	}
 	return nil
+}
+
+// futureMountPointOf is like MountPointOf for a directory that may not exist yet.
+func futureMountPointOf(dir string) string {
+	for MountPointOf(dir) == "" && dir != filepath.Dir(dir) {
+		dir = filepath.Dir(dir)
+	}
+	return MountPointOf(dir)
 }
 
 // BitnamiVolume returns the data directory of Bitnami's image if this is kvd's image and has a volume for
