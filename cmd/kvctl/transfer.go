@@ -152,9 +152,8 @@ An import is not atomic. If it is interrupted, run it again to write the remaini
 		if err := f.CheckContent(inputName(args[0])); err != nil {
 			return cli.Fail(cli.ExitInvalidInput, err)
 		}
-		if f.UnknownTTLs > 0 {
-			p.warnf("Warning: the file has no TTL for %s with a lease; such keys will not expire\n",
-				prose.Plural(int(f.UnknownTTLs), "key"))
+		if err := f.CheckLeases(inputName(args[0])); err != nil {
+			return cli.Fail(cli.ExitInvalidInput, err)
 		}
 		if f.KeysOnly {
 			p.warnf("Warning: the file has no values; was it written with --keys-only?\n")

@@ -27,6 +27,7 @@ type entry struct {
 	ttl        int64 // in seconds; 0 if the lease had expired, or noLease
 	lease      int64 // equal for keys that share a lease; 0 if the key gets its own lease
 	at         position
+	lacksTTL   bool // the key had a lease, but the file has no TTL; only fill sees this field
 }
 
 func (e entry) size() int { return len(e.key) + len(e.value) }
@@ -53,6 +54,8 @@ func (p position) String() string {
 type File struct {
 	Origin
 	Keys int64 // without duplicates
+
+	keyWithoutTTL string // the first selected key that had a lease whose TTL the file lacks
 
 	spool   *os.File
 	runEnds []int64         // offsets in spool
@@ -90,6 +93,17 @@ func (f *File) CheckContent(name string) error {
 	return formatError(fmt.Errorf("%s has no keys, and is not the export of an empty prefix", name))
 }
 
+// CheckLeases returns an error if an import would make a key with a lease permanent. A lock or a
+// registration would then never be released.
+func (f *File) CheckLeases(name string) error {
+	if f.keyWithoutTTL == "" {
+		return nil
+	}
+	return fmt.Errorf(`%s has no TTL for the lease of the key %q, which would never expire; use "kvctl export", `+
+		`omit such keys with jq '.kvs |= map(select(.lease | not))', or make them permanent with jq 'del(.kvs[].lease)'`,
+		name, f.keyWithoutTTL)
+}
+
 func spoolError(err error) error {
 	return fmt.Errorf("use a temporary file (TMPDIR selects its directory): %w", err)
 }
@@ -105,6 +119,9 @@ func (f *File) fill(from io.Reader, rename Rename) (err error) {
 		if !selected {
 			others++
 			return nil
+		}
+		if e.lacksTTL && f.keyWithoutTTL == "" {
+			f.keyWithoutTTL = e.key
 		}
 		e.key = rename.To + name
 		if e.key == "" {

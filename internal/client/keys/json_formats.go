@@ -137,10 +137,7 @@ func (p *parser) etcdctlEntry() error {
 	if err := p.decoder.Decode(&e); err != nil {
 		return err
 	}
-	if e.Lease != "" && e.Lease != "0" {
-		p.source.UnknownTTLs++
-	}
 	p.hasValues = p.hasValues || len(e.Value) > 0
 	p.source.KeysOnly = !p.hasValues
-	return p.emit(entry{key: string(e.Key), value: string(e.Value), ttl: noLease})
+	return p.emit(entry{key: string(e.Key), value: string(e.Value), ttl: noLease, lacksTTL: e.Lease != "" && e.Lease != "0"})
 }

@@ -35,7 +35,6 @@ type parser struct {
 // Origin is what a file says about its keys, other than the entries.
 type Origin struct {
 	Prefix       string // the part of the exported prefix that all keys have; empty if it is unknown
-	UnknownTTLs  int64  // keys from etcdctl with a lease, whose TTL the file does not contain
 	DroppedFlags int64  // keys from Consul with flags, which the API cannot store
 	// KeysOnly means that the file comes from etcdctl and has no value at all, as with --keys-only.
 	KeysOnly bool
