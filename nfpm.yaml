@@ -17,7 +17,6 @@ description: |
   and flags of etcd 3.7. It is designed to run as a systemd service. This
   package also includes kvctl, the command-line client.
 license: Apache-2.0
-conflicts: [kvctl]
 recommends: [bash-completion]
 overrides:
   deb:
@@ -25,16 +24,20 @@ overrides:
     # A container without systemd can use the standalone tools that postinst calls.
     # systemd has no minimum version, because it ignores unit settings that it does not know.
     depends: [libc6, systemd | systemd-standalone-sysusers, systemd | systemd-standalone-tmpfiles]
+    # The debs must not conflict, because apt would remove the server to install the client.
     # In an rpm, "replaces" would install the server on every client at its next upgrade.
     replaces: [kvctl]
-    # Otherwise apt would remove the server to satisfy a dependency. packaging/assemble fills in the version.
+    # packaging/assemble fills in the version.
     provides: [kvctl (= DEB_VERSION)]
     scripts:
+      preinstall: packaging/deb/preinst
       postinstall: packaging/deb/postinst
       preremove: packaging/deb/prerm
       postremove: packaging/deb/postrm
   rpm:
     depends: [systemd, coreutils, findutils]
+    # rpm and dnf report a conflict, and remove nothing.
+    conflicts: [kvctl]
     scripts:
       preinstall: packaging/rpm/pre
       postinstall: packaging/rpm/post
@@ -66,6 +69,7 @@ contents:
   - {src: systemd/kvd-backup@.timer, dst: /usr/lib/systemd/system/kvd-backup@.timer, file_info: {mode: 0644}}
   - {src: systemd/kvd-renew@.service, dst: /usr/lib/systemd/system/kvd-renew@.service, file_info: {mode: 0644}}
   - {src: systemd/kvd-renew@.timer, dst: /usr/lib/systemd/system/kvd-renew@.timer, file_info: {mode: 0644}}
+  - {src: systemd/kvd-renew-reload@.service, dst: /usr/lib/systemd/system/kvd-renew-reload@.service, file_info: {mode: 0644}}
   - {dst: /etc/kvctl, type: dir, file_info: {mode: 0755}}
   - {src: ../../../bin/kvd, dst: /usr/lib/systemd/system-generators/kvd-generator, type: symlink, file_info: {mode: 0777}}
   - {src: systemd/system-preset/80-kvd.preset, dst: /usr/lib/systemd/system-preset/80-kvd.preset, file_info: {mode: 0644}}

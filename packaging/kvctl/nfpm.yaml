@@ -15,13 +15,18 @@ description: |
   This package also has the timer that renews an application's client
   certificate. The kvd package includes all of it, and the server.
 license: Apache-2.0
-conflicts: [kvd]
 recommends: [bash-completion]
-scripts:
-  postinstall: packaging/kvctl/postinstall
 overrides:
   deb:
     depends: [libc6]
+    scripts:
+      preinstall: packaging/deb/preinst
+      postinstall: packaging/kvctl/postinstall
+      postremove: packaging/kvctl/postrm
+  rpm:
+    conflicts: [kvd]
+    scripts:
+      postinstall: packaging/kvctl/postinstall
 deb:
   fields:
     Source: kvd
@@ -33,6 +38,7 @@ contents:
   - {src: "${DIST}/${ARCH}/kvctl", dst: /usr/bin/kvctl, expand: true, file_info: {mode: 0755}}
   - {src: systemd/kvd-renew@.service, dst: /usr/lib/systemd/system/kvd-renew@.service, file_info: {mode: 0644}}
   - {src: systemd/kvd-renew@.timer, dst: /usr/lib/systemd/system/kvd-renew@.timer, file_info: {mode: 0644}}
+  - {src: systemd/kvd-renew-reload@.service, dst: /usr/lib/systemd/system/kvd-renew-reload@.service, file_info: {mode: 0644}}
   - {dst: /etc/kvctl, type: dir, file_info: {mode: 0755}}
 
   - {src: "${DIST}/made/completion/kvctl.bash", dst: /usr/share/bash-completion/completions/kvctl, expand: true, file_info: {mode: 0644}}

@@ -30,11 +30,14 @@ func TestRenewalUnitKeepsTheFilesReadableAndRepeatsAFailedReload(t *testing.T) {
 				"chown -R daemon:adm /etc/app && chmod 640 /etc/app/app.crt && cp -a /etc/app /root/first")
 			const renew = "systemctl reset-failed; systemctl start kvd-renew@app"
 			h.waitFor("openssl x509 -in /etc/app/app.crt -checkend 28 >/dev/null || echo due", "due")
-			h.expectFailure(1, renew)
-			h.expect("diff -q /root/first /etc/app | xargs", "app.crt differ Only in /etc/app: reload-pending")
+			h.run(renew)
+			h.waitFor("systemctl is-failed kvd-renew-reload@app", "failed")
+			h.expect("echo $(diff -q /root/first /etc/app).", "app.crt differ.")
 			h.expect("stat -c '%U:%G %a' /etc/app/app.crt", "daemon:adm 640")
 			h.expect("setpriv --reuid=daemon --regid=daemon --clear-groups --reset-env kvctl --context=app put a b", "OK")
-			h.expect("touch /root/ready; "+renew+" && cat /root/reloads && test ! -e /etc/app/reload-pending", "reloaded")
+			h.run("touch /root/ready; " + renew)
+			h.awaitReload("app")
+			h.expect("cat /root/reloads", "reloaded")
 
 			h.run("cp /etc/app/app.crt /root/last && kvctl cluster revoke app")
 			h.expectFailure(1, renew)
@@ -48,7 +51,7 @@ func TestEitherPackageReplacesTheOtherAndKeepsTheTimer(t *testing.T) {
 	p := fixtures(t)
 	const rpm = "rpm -i --nodeps " // Debian's packages are not in rpm's database.
 	for kind, c := range map[string]struct{ install, toServer, toClient string }{
-		"deb": {"apt-get install -y " + p.clientDeb, "apt-get install -y " + p.deb, "apt-get install -y " + p.clientDeb + " && dpkg -P kvd"},
+		"deb": {"apt-get install -y " + p.clientDeb, "apt-get install -y " + p.deb, "dpkg -P kvd"},
 		"rpm": {rpm + p.clientRPM, "rpm -e kvctl && systemctl daemon-reload && " + rpm + p.rpm, "rpm -e kvd && " + rpm + p.clientRPM},
 	} {
 		t.Run(kind, func(t *testing.T) {
@@ -63,6 +66,24 @@ func TestEitherPackageReplacesTheOtherAndKeepsTheTimer(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestInstallingTheClientPackageKeepsTheMember(t *testing.T) {
+	t.Parallel()
+	p, h := fixtures(t), newHost(t, "both")
+	h.installAndRun("kvd cluster create --address=127.0.0.1")
+	h.keepsProcess(func() {
+		for _, command := range []string{
+			"apt-get install -y " + p.clientDeb, "dpkg -i " + p.clientDeb, "apt-get purge -y kvctl", "dpkg -i " + p.clientDeb,
+		} {
+			h.expect(command+" && kvd version && kvctl put a b && ls /usr/share/man/man1/kvctl.1.gz", "OK")
+		}
+	})
+	h.run("dpkg -i " + p.deb + " && dpkg -r kvd && kvctl version")
+	for _, unit := range []string{"kvd-renew@app.timer", "kvd-renew@app.service", "kvd-renew-reload@app.service"} {
+		h.expect("systemctl show -p LoadState "+unit, "LoadState=loaded")
+	}
+	h.expectNot("dpkg-divert --list; ls /usr/bin/kvctl* /usr/lib/systemd/system/kvd*", ".client")
 }
 
 // pythonApplication reads its files only once, as python-etcd3 does, and exits at its first error.

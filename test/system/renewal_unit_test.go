@@ -9,9 +9,16 @@ import (
 // startsDaemon is a reload command that leaves a process behind, as "pg_ctl restart" and "podman restart" do.
 const startsDaemon = "RELOAD_COMMAND=setsid sleep infinity & pid=$!; echo ${pid} >/run/app.pid\n"
 
+// awaitReload waits until the reload that a renewal has requested has succeeded.
+func (h *host) awaitReload(name string) {
+	h.t.Helper()
+	h.waitFor("test -e /var/lib/kvd-renew/"+name+".pending || systemctl is-active kvd-renew-reload@"+name, "inactive")
+}
+
 // expectDaemon checks that the process of startsDaemon runs, and that nothing ties it to the renewal unit.
 func (h *host) expectDaemon() {
 	h.t.Helper()
+	h.awaitReload("app")
 	h.expect(`cd /proc/$(cat /run/app.pid) && test "$(readlink ns/*)" = "$(readlink /proc/1/ns/*)" &&
 		test "$(readlink cwd)" = / && cat cgroup`, ".scope")
 }
@@ -26,11 +33,21 @@ func TestRenewalUnitReachesAnyDirectoryButNoOtherSecret(t *testing.T) {
 			h.run("touch /etc/kvctl/app/reload-pending && systemctl start kvd-renew@app && test ! -e /etc/kvctl/app/reload-pending")
 			h.expectDaemon()
 		})
+		h.step("an application that is ordered after the renewal restarts", func() {
+			h.write("/etc/kvctl/ordered.env", "RELOAD_COMMAND=systemctl try-restart ordered\n")
+			h.write("/etc/systemd/system/ordered.service", "[Unit]\nWants=kvd-renew@ordered.service\nAfter=kvd-renew@ordered.service\n"+
+				"[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=/bin/sh -c 'echo started >>/run/starts'\n")
+			h.run("cp -a /etc/kvctl/app /etc/kvctl/ordered && systemctl daemon-reload && systemctl start ordered")
+			h.run("touch /etc/kvctl/ordered/reload-pending && timeout 100 systemctl start kvd-renew@ordered")
+			h.awaitReload("ordered")
+			h.expect("systemctl start kvd-renew@ordered && systemctl is-active ordered && echo [$(cat /run/starts)]", "[started started]")
+		})
 		h.step("a reload command that hangs ends at the timeout", func() {
 			h.write("/etc/kvctl/hung.env", "RELOAD_COMMAND=flock /run/hung sleep infinity\n")
-			h.write("/etc/systemd/system/kvd-renew@hung.service.d/timeout.conf", "[Unit]\nStartLimitIntervalSec=0\n[Service]\nTimeoutStartSec=3\n")
+			h.write("/etc/systemd/system/kvd-renew-reload@hung.service.d/timeout.conf", "[Service]\nTimeoutStartSec=3\n")
 			h.run("cp -a /etc/kvctl/app /etc/kvctl/hung && touch /etc/kvctl/hung/reload-pending && systemctl daemon-reload")
-			h.waitFor("systemctl start kvd-renew@hung; test -e /run/hung && flock -n /run/hung echo unlocked", "unlocked")
+			h.waitFor("test -e /run/hung || systemctl start kvd-renew@hung; "+
+				"systemctl is-failed kvd-renew-reload@hung && test -e /run/hung && flock -n /run/hung echo unlocked", "unlocked")
 		})
 		h.step("any directory keeps its owners and modes", h.checkRenewalDirectories)
 		h.step("the sandbox has no other secret, and root's commands have the whole host", h.checkRenewalSandbox)
@@ -44,7 +61,9 @@ func TestRenewalUnitReachesAnyDirectoryButNoOtherSecret(t *testing.T) {
 			h.write("/etc/kvctl/bound.env", "RELOAD_COMMAND=touch /run/bound\n")
 			h.write("/etc/systemd/system/kvd-renew@bound.service.d/bind.conf", "[Service]\nBindPaths=/var/lib/bound:/etc/kvctl/bound\n")
 			h.run("mkdir /etc/kvctl/bound && cp -a /etc/kvctl/app /var/lib/bound && touch /var/lib/bound/reload-pending")
-			h.run("systemctl daemon-reload && systemctl start kvd-renew@bound && ls /run/bound && test ! -e /var/lib/bound/reload-pending")
+			h.run("systemctl daemon-reload && systemctl start kvd-renew@bound && test ! -e /var/lib/bound/reload-pending")
+			h.awaitReload("bound")
+			h.run("ls /run/bound")
 		})
 	})
 }

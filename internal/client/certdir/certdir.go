@@ -25,7 +25,7 @@ const SystemParent = "/etc/kvctl"
 const (
 	caFile        = "ca.crt"
 	endpointsFile = "endpoints"
-	// reloadMarker exists from a renewal until kvd-renew@.service has reloaded the application.
+	// reloadMarker exists from a renewal until kvd-renew@.service has requested the application's reload.
 	reloadMarker = "reload-pending"
 )
 
