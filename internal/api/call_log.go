@@ -34,7 +34,27 @@ func (m *method) audit(ctx context.Context, request any, err error) {
 	if err != nil {
 		attrs = append(attrs, slog.String("error", status.Convert(err).Message()))
 	}
-	m.dispatcher.logger.LogAttrs(ctx, slog.LevelInfo, "audit", attrs...)
+	record := slog.NewRecord(time.Now(), slog.LevelInfo, "audit", 0)
+	record.AddAttrs(attrs...)
+	// The handler is called directly, so that log-level does not apply. It counts the records that it loses.
+	_ = m.dispatcher.logger.Handler().Handle(ctx, record)
+}
+
+// auditLogIsBehind reports whether new calls must wait, so that no audit record is lost. That includes
+// reads, because any call is audited if it is denied.
+func (d *dispatcher) auditLogIsBehind() bool {
+	return d.o.Audit != AuditNone && d.o.AuditLog != nil && d.o.AuditLog.Congested()
+}
+
+func (call *unaryCall) awaitAuditLog() error {
+	d := call.method.dispatcher
+	if !d.auditLogIsBehind() {
+		return nil
+	}
+	began := time.Now()
+	err := d.o.AuditLog.AwaitDrain(call)
+	call.otherWait += time.Since(began)
+	return toStatus(err)
 }
 
 func (m *method) audited(request any, err error) bool {

@@ -2,6 +2,8 @@ package api
 
 import (
 	"fmt"
+	"log/slog"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -9,6 +11,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/metadata"
 
+	"kvd/internal/daemon/logging"
 	"kvd/internal/testkit"
 )
 
@@ -34,6 +37,16 @@ func TestAuditNamesTheBranchAndItsWrites(t *testing.T) {
 			testkit.Contains(t, log.String()[before:], want)
 		}
 	}
+}
+
+func TestLogLevelDoesNotHideAuditRecords(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "log")
+	log := testkit.Value(logging.New(logging.Options{Level: slog.LevelError, Format: "json", Outputs: []string{path}}))(t)
+	s := newFakeMember(t)
+	conn, _ := servingMember(t, s, s, Options{Audit: AuditWrites}, log.Logger)
+	testkit.Value(pb.NewKVClient(conn).Put(t.Context(), &pb.PutRequest{Key: []byte("k")}))(t)
+	testkit.Must(t, log.Close())
+	testkit.Contains(t, testkit.Read(t, path), "KV/Put")
 }
 
 func TestOnlyStatusRequestsCanBeMarkedAsPolls(t *testing.T) {

@@ -50,7 +50,9 @@ func (m *memberRole) connect() (err error) {
 	if err != nil {
 		return err
 	}
-	m.api = api.New(m.settings.apiOptions(m.plaintext.addresses), api.Dependencies{
+	options := m.settings.apiOptions(m.plaintext.addresses)
+	options.AuditLog = m.in.Logger
+	m.api = api.New(options, api.Dependencies{
 		Memory:            m.settings.memory,
 		CurrentRangeBytes: m.settings.availableRangeBytes(),
 		Processors:        m.processors,

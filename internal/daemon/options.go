@@ -54,7 +54,7 @@ const (
 
 // OpenLog creates the logger that the configuration describes.
 func OpenLog(c config.Log) (*logging.Logger, error) {
-	o := logging.Options{Level: c.Level, Format: c.Format, Outputs: c.Outputs}
+	o := logging.Options{Level: c.Level, Format: c.Format, Outputs: c.Outputs, Audit: auditLevels[c.Audit] != api.AuditNone}
 	if c.Rotation {
 		plan, err := c.RotationPlan()
 		if err != nil {

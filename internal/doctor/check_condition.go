@@ -146,3 +146,13 @@ func (e *examination) checkWatches(r *report) {
 		}
 	}
 }
+
+// checkAuditLog reports lost audit records. It has no passing finding, because the audit log may be off.
+func (e *examination) checkAuditLog(r *report) {
+	for _, m := range e.Members {
+		if s, found := m.symptom(symptom.AuditRecordsLost); found {
+			r.add(Warning, m.Label()+": "+s.Text,
+				"the log output stalled or failed; check `systemctl status systemd-journald`, or the disk of the log file").about(m)
+		}
+	}
+}

@@ -175,6 +175,7 @@ func (e *examination) diagnose() (all []Finding) {
 		{"clocks", e.checkClocks},
 		{"authority", e.checkCA},
 		{"access", e.checkAccess},
+		{"audit", e.checkAuditLog},
 		{"addresses", e.checkAddresses},
 	} {
 		r := report{check: check.name}

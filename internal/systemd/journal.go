@@ -31,8 +31,8 @@ const (
 	// dropped, and the next record reports the number of dropped records.
 	sendTimeout = 100 * time.Millisecond
 	// asyncSendTimeout replaces sendTimeout after SetOutput, because log calls then no longer wait
-	// for Send. It is long enough for journald to restart.
-	asyncSendTimeout = time.Second
+	// for Send. It is long enough for journald to restart, or to sync its files to a busy disk.
+	asyncSendTimeout = time.Minute
 	// closeTimeout is how long Close waits for the journal.
 	closeTimeout = 2 * time.Second
 )

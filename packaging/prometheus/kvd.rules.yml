@@ -212,6 +212,15 @@ groups:
         annotations:
           summary: 'Watchers on {{ $labels.instance }} stay unsynced, so their clients receive events late.'
           description: 'Check the CPU load of the host. If it is low, look for a client that reads its events too slowly.'
+      - alert: KvdAuditRecordsLost
+        expr: |-
+          kvd_symptom{job=~"kvd.*", kind="audit-records-lost"} == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The audit log of {{ $labels.instance }} has lost records within the last day.'
+          description: 'The log output stalled or failed. Check systemd-journald, or the disk of the log file.'
   - name: kvd-disk
     rules:
       - alert: KvdDiskHung

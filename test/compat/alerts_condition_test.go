@@ -49,6 +49,7 @@ func TestEachImpairmentFiresOneAlert(t *testing.T) {
 		"writes left behind":         {symptoms("writes-left-behind"), "KvdWritesLeftBehind"},
 		"failing dials":              {symptoms("peer-dials-fail"), "KvdPeerDialsFail"},
 		"failing transfers":          {symptoms("snapshots-fail"), "KvdSnapshotTransfersFail"},
+		"lost audit records":         {symptoms("audit-records-lost"), "KvdAuditRecordsLost"},
 		"lagging watchers":           {symptoms("watchers-lag"), "KvdWatchersLag"},
 		"many brief catch-ups":       {series{`etcd_debugging_mvcc_slow_watcher_total{job="kvd",instance="a"}`: "3+0x20"}, ""},
 		"a nearly full index":        {usage("kvd_index_bytes", "90+0x20", "kvd_index_quota_bytes", "100"), "KvdIndexQuotaLow"},

@@ -2,15 +2,22 @@ package logging
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
 const (
 	// backlogBytes is the maximum total size of the queued lines.
 	backlogBytes = 1 << 20
+	// auditBacklogBytes replaces backlogBytes if the log has audit records. New requests wait above
+	// backlogBytes, and the rest is for the records of the requests that are running by then.
+	auditBacklogBytes = 16 << 20
+	// drainTimeout is how long requests wait for a congested output. It is less than the usual timeouts of clients.
+	drainTimeout = 2 * time.Second
 	// writeTimeout is how long a caller waits for queue space before the output counts as stalled.
 	// The wait is long enough that a file loses no lines in a burst. A pipe without a reader
 	// delays callers only once, because they do not wait for a stalled output.
@@ -28,7 +35,13 @@ var errNotFlushed = errors.New("the logs were not fully written")
 // When the queue is full, a caller waits up to writeTimeout. If that expires, the backlog is
 // stalled: lines that do not fit are dropped and counted without waiting, until the queue is half
 // empty. The number of dropped lines is logged when the output recovers.
+//
+// A member can produce audit records faster than the journal stores them, and logs them on
+// goroutines that must not block. A queue that is larger than backlogBytes is therefore congested
+// above that size, and the member delays new requests (see awaitDrain). If it stays congested for
+// drainTimeout, requests stop waiting until it has drained, so a dead output causes no outage.
 type backlog struct {
+	capacity   int // in bytes
 	out        func(line []byte) error
 	reportLost func(lines uint64) // logs the number of dropped lines
 
@@ -41,7 +54,11 @@ type backlog struct {
 	closing  bool
 	lost     uint64 // lines dropped since the last report
 	dropped  uint64 // lines dropped in total
+	lastDrop time.Time
 	finished chan struct{}
+
+	congested atomic.Bool   // requests should wait; written under mu
+	drained   chan struct{} // not nil while bytes exceeds backlogBytes; closed when that ends
 }
 
 // task is either a line to write or a function to run between lines.
@@ -50,8 +67,8 @@ type task struct {
 	do   func()
 }
 
-func newBacklog(out func(line []byte) error, reportLost func(lines uint64)) *backlog {
-	b := &backlog{out: out, reportLost: reportLost, freed: make(chan struct{}), finished: make(chan struct{})}
+func newBacklog(capacity int, out func(line []byte) error, reportLost func(lines uint64)) *backlog {
+	b := &backlog{capacity: capacity, out: out, reportLost: reportLost, freed: make(chan struct{}), finished: make(chan struct{})}
 	b.work.L = &b.mu
 	go b.run()
 	return b
@@ -62,20 +79,53 @@ func (b *backlog) Write(line []byte) (int, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if !b.awaitSpaceLocked(len(line)) {
-		b.lost++
-		b.dropped++
+		b.dropLocked()
 		return len(line), nil
 	}
 	b.waiting = append(b.waiting, task{line: bytes.Clone(line)})
 	b.bytes += len(line)
+	if b.drained == nil && b.bytes > backlogBytes {
+		b.drained = make(chan struct{})
+		b.congested.Store(true)
+	}
 	b.work.Signal()
 	return len(line), nil
+}
+
+func (b *backlog) dropLocked() {
+	b.lost++
+	b.dropped++
+	b.lastDrop = time.Now()
+}
+
+// awaitDrain waits until the queue is not congested, for at most drainTimeout.
+func (b *backlog) awaitDrain(ctx context.Context) error {
+	b.mu.Lock()
+	drained, congested := b.drained, b.congested.Load()
+	b.mu.Unlock()
+	if !congested {
+		return nil
+	}
+	limit := time.NewTimer(drainTimeout)
+	defer limit.Stop()
+	select {
+	case <-drained:
+	case <-ctx.Done():
+		return ctx.Err()
+	case <-limit.C:
+		b.mu.Lock()
+		defer b.mu.Unlock()
+		if b.drained == drained {
+			b.congested.Store(false)
+		}
+	}
+	return nil
 }
 
 // awaitSpaceLocked reports whether n more bytes fit, after waiting up to writeTimeout. An empty queue
 // accepts a line of any size.
 func (b *backlog) awaitSpaceLocked(n int) bool {
-	full := func() bool { return b.bytes > 0 && b.bytes+n > backlogBytes }
+	full := func() bool { return b.bytes > 0 && b.bytes+n > b.capacity }
 	if b.closing {
 		return false
 	}
@@ -149,10 +199,14 @@ func (b *backlog) wrote(n int, err error) (lost uint64) {
 	defer b.mu.Unlock()
 	b.bytes -= n
 	if err != nil {
-		b.lost++
-		b.dropped++
+		b.dropLocked()
 	}
-	if !b.stalled || b.bytes < backlogBytes/2 {
+	if b.drained != nil && b.bytes <= backlogBytes {
+		b.congested.Store(false)
+		close(b.drained)
+		b.drained = nil
+	}
+	if !b.stalled || b.bytes < b.capacity/2 {
 		b.stalled = false
 		close(b.freed)
 		b.freed = make(chan struct{})
@@ -169,6 +223,13 @@ func (b *backlog) count() uint64 {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.dropped
+}
+
+// lastDropped returns when a line was last dropped, or the zero time.
+func (b *backlog) lastDropped() time.Time {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.lastDrop
 }
 
 // close stops accepting lines and waits up to the given time for the queue to drain. If it returns

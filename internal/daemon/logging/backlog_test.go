@@ -30,7 +30,7 @@ func TestUnreadOutputDoesNotBlockCallers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := &reader{reads: make(chan bool)}
 		missing := 0
-		b := newBacklog(r.write, func(lost uint64) { missing += int(lost) })
+		b := newBacklog(backlogBytes, r.write, func(lost uint64) { missing += int(lost) })
 		began := time.Now()
 		const lines = 3 * backlogBytes / 1024
 		for i := range lines {
@@ -60,7 +60,7 @@ func TestUnreadOutputDoesNotBlockCallers(t *testing.T) {
 func TestBurstLosesNoLinesIfTheOutputIsRead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := 0
-		b := newBacklog(func([]byte) error { time.Sleep(time.Millisecond); n++; return nil }, func(uint64) { t.Error("a gap") })
+		b := newBacklog(backlogBytes, func([]byte) error { time.Sleep(time.Millisecond); n++; return nil }, func(uint64) { t.Error("a gap") })
 		const lines = 3 * backlogBytes / 1024
 		for range lines {
 			fmt.Fprintf(b, "%1023d\n", 1)
@@ -72,10 +72,60 @@ func TestBurstLosesNoLinesIfTheOutputIsRead(t *testing.T) {
 	})
 }
 
+// The output is slower than its callers, and pauses as the journal does when it rotates its files.
+func TestCallersThatAwaitTheDrainLoseNoLines(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		written := 0
+		b := newBacklog(auditBacklogBytes, func([]byte) error {
+			written++
+			time.Sleep(time.Microsecond)
+			if written%5000 == 0 {
+				time.Sleep(drainTimeout / 2)
+			}
+			return nil
+		}, func(uint64) {})
+		const lines = 2 * auditBacklogBytes / 1024
+		for range lines {
+			testkit.Must(t, b.awaitDrain(t.Context()))
+			fmt.Fprintf(b, "%1023d\n", 1)
+		}
+		testkit.Must(t, b.close(time.Minute))
+		if written != lines {
+			t.Errorf("%d of %d lines were written", written, lines)
+		}
+	})
+}
+
+func TestDeadOutputDelaysCallersOncePerFailure(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := &reader{reads: make(chan bool)}
+		b := newBacklog(auditBacklogBytes, r.write, func(uint64) {})
+		const fit, excess = auditBacklogBytes / 1024, 100
+		for failure := range uint64(2) {
+			began := time.Now()
+			for range fit + excess {
+				testkit.Must(t, b.awaitDrain(t.Context()))
+				fmt.Fprintf(b, "%1023d\n", 1)
+			}
+			if took := time.Since(began); took != drainTimeout+writeTimeout {
+				t.Errorf("the callers waited for %v", took)
+			}
+			if b.count() != (failure+1)*excess || !b.lastDropped().Equal(time.Now()) {
+				t.Errorf("%d lines were dropped, the last one at %v", b.count(), b.lastDropped())
+			}
+			for range fit {
+				r.reads <- true
+			}
+			synctest.Wait()
+		}
+		testkit.Must(t, b.close(closeTimeout))
+	})
+}
+
 func TestCloseWaitsForQueuedLinesUpToATimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := &reader{reads: make(chan bool)}
-		b := newBacklog(r.write, func(uint64) {})
+		b := newBacklog(backlogBytes, r.write, func(uint64) {})
 		fmt.Fprintln(b, "it ends")
 		began := time.Now()
 		if err := b.close(closeTimeout); !errors.Is(err, errNotFlushed) || time.Since(began) != closeTimeout {

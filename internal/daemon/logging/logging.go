@@ -4,12 +4,14 @@
 package logging
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
 	"log/slog"
 	"os"
 	"slices"
+	"time"
 
 	"kvd/internal/systemd"
 )
@@ -23,6 +25,7 @@ type Options struct {
 	Format   string    // "auto" (journal under systemd, else text), "json", "text" or "journal"
 	Outputs  []string  // "default", "stderr", "stdout", "systemd/journal" or file names
 	Rotation *Rotation // nil disables rotation
+	Audit    bool      // the log has audit records, so its caller heeds Congested
 }
 
 // Logger is the process's logger. Its level can be changed at run time.
@@ -54,6 +57,10 @@ func To(handler slog.Handler) *Logger {
 // open opens the outputs and returns a handler for them. All files and streams receive the same
 // records. The journal cannot be combined with other outputs.
 func (l *Logger) open(o Options) (slog.Handler, error) {
+	capacity := backlogBytes
+	if o.Audit {
+		capacity = auditBacklogBytes
+	}
 	format := o.Format
 	standard := slices.Equal(o.Outputs, []string{"default"})
 	switch {
@@ -68,7 +75,7 @@ func (l *Logger) open(o Options) (slog.Handler, error) {
 			return nil, fmt.Errorf("log to the journal: %w", err)
 		}
 		l.journal = journal
-		l.backlog = newBacklog(journal.Send, l.reportLost)
+		l.backlog = newBacklog(capacity, journal.Send, l.reportLost)
 		journal.SetOutput(l.backlog)
 		return journal, nil
 	}
@@ -80,7 +87,7 @@ func (l *Logger) open(o Options) (slog.Handler, error) {
 		_, err := all.Write(line)
 		return err
 	}
-	l.backlog = newBacklog(write, l.reportLost)
+	l.backlog = newBacklog(capacity, write, l.reportLost)
 	if format == "json" {
 		return newJSONHandler(l.backlog, l.level), nil
 	}
@@ -163,6 +170,26 @@ func (l *Logger) Dropped() int64 {
 		return 0
 	}
 	return int64(l.backlog.count())
+}
+
+// LastDropped returns when a line last could not be written, or the zero time.
+func (l *Logger) LastDropped() time.Time {
+	if l.backlog == nil {
+		return time.Time{}
+	}
+	return l.backlog.lastDropped()
+}
+
+// Congested reports whether the output is behind. Work that logs audit records must then call
+// AwaitDrain before it begins.
+func (l *Logger) Congested() bool { return l.backlog != nil && l.backlog.congested.Load() }
+
+// AwaitDrain waits until the output has caught up or counts as stalled. It fails only if ctx is canceled.
+func (l *Logger) AwaitDrain(ctx context.Context) error {
+	if l.backlog == nil {
+		return nil
+	}
+	return l.backlog.awaitDrain(ctx)
 }
 
 // Close waits up to closeTimeout for queued records to be written, and closes the outputs that New

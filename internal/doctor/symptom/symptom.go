@@ -51,6 +51,9 @@ const (
 	// Watchers stay unsynced. This symptom is only reported, because one slow client can cause it.
 	WatchersLag Kind = "watchers-lag"
 
+	// The log has dropped lines while audit-log is set. This symptom is only reported.
+	AuditRecordsLost Kind = "audit-records-lost"
+
 	// Compactions keep leaving no hash, so the member's data is not compared. This symptom is only reported.
 	HashesMissing Kind = "hashes-missing"
 
@@ -77,6 +80,7 @@ func Kinds() []Kind {
 		WritesLeftBehind,
 		WALSlow, DatabaseSlow, CPUStarved,
 		ResignedCommitStalled, ResignedHungDisk, ResignedApplyStalled, FrequentElections,
+		AuditRecordsLost,
 		WatchersLag, VolumeUnused, LoopbackOnly, HashesMissing,
 	}
 }
