@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
@@ -13,6 +14,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/base/terminal"
 	"kvd/internal/cluster/provision"
 	"kvd/internal/config"
 	"kvd/internal/pki"
@@ -26,7 +28,7 @@ func newClusterCommand(t *tool) *cobra.Command {
 commands as root.
 
   host1# kvd cluster create
-  host2# kvd cluster join TOKEN
+  host2# echo TOKEN | kvd cluster join -
 
 "kvd cluster create" prints the join token. If either command is interrupted,
 run it again and it resumes. "kvd cluster reset" undoes either command, and
@@ -111,15 +113,19 @@ removes a member with this host's name if that member is down and the others
 have quorum. It shows this plan and asks for confirmation first. --yes does not
 give up data for a cluster that shows no link to that data.
 
-Every user of a host can see a command's arguments. To keep the token secret,
-pass "-" to read it from standard input, use --token-file, or set
-` + provision.TokenVariable + `.`
+Run the line that "kvctl cluster invite" prints. With sudo, put it after the pipe:
+
+  echo TOKEN | sudo kvd cluster join -
+
+"-" reads the token from standard input, and prompts then use the terminal. The
+token can also be in --token-file or ` + provision.TokenVariable + `. It is accepted as the
+argument too, but every user of the host can see a command's arguments.`
 
 func newClusterJoinCommand(t *tool) *cobra.Command {
 	o := newClusterOptions()
 	var tokenFile string
 	cmd := &cobra.Command{
-		Use:   "join [TOKEN]",
+		Use:   "join [-]",
 		Short: "Adds this host to a cluster, using a join token",
 		Long:  joinHelp,
 		Run: t.run(func(cmd *cobra.Command, args []string) error {
@@ -131,7 +137,15 @@ func newClusterJoinCommand(t *tool) *cobra.Command {
 				o.FlagErrors = append(o.FlagErrors, errors.New("--ca-cert requires --cert; "+
 					"a cluster with the built-in CA sends the joining host its CA certificates"))
 			}
-			return withPlanStatus(provision.Join(cmd.Context(), &o.Options, token, o.console(t)))
+			c := o.console(t)
+			// The token has used up standard input. A command whose output is redirected must not wait for a reply.
+			if slices.Equal(args, []string{"-"}) && terminal.IsTerminal(t.out) {
+				if keyboard, err := os.Open("/dev/tty"); err == nil {
+					defer keyboard.Close()
+					c.in = keyboard
+				}
+			}
+			return withPlanStatus(provision.Join(cmd.Context(), &o.Options, token, c))
 		}),
 	}
 	o.bind(cmd, "default: the source address of the route to the cluster")
@@ -283,7 +297,7 @@ func readToken(args []string, file string, in io.Reader) (pki.Token, error) {
 	case os.Getenv(provision.TokenVariable) != "":
 		return provision.FindToken(strings.NewReader(os.Getenv(provision.TokenVariable)), provision.TokenVariable)
 	}
-	return pki.Token{}, fmt.Errorf(`a join token is required: pass it as the argument, on standard input ("-"), `+
+	return pki.Token{}, fmt.Errorf(`a join token is required: pass it on standard input ("-"), `+
 		`with --token-file or in %s; "kvctl cluster invite" creates one`, provision.TokenVariable)
 }
 

@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"io"
 	"net"
 	"os"
 	"path/filepath"
@@ -28,7 +29,7 @@ func TestSettingUpThreeHostsPromptsOnce(t *testing.T) {
 		"older than an hour? [Y/n]", `To undo this, run "kvd cluster reset --config-file=`+one.file+`"`, "Keep a copy",
 		"The cluster has 1 member, TLS, authentication on; it tolerates no failure.")
 	token := tokenWord.FindString(output)
-	if strings.Count(output, question) != 1 || strings.Count(output, "kvd cluster join") != 1 || lastLine(output) != "kvd cluster join "+token {
+	if strings.Count(output, question) != 1 || strings.Count(output, "kvd cluster join") != 1 || lastLine(output) != "echo "+token+" | kvd cluster join -" {
 		t.Errorf("the output is\n%s", output)
 	}
 
@@ -36,7 +37,7 @@ func TestSettingUpThreeHostsPromptsOnce(t *testing.T) {
 	output = wantExit(t, withTerminalInput(t, two.operatorCommand(t, "join", token), ""), 0, isMember, "kvctl member remove ",
 		"The cluster has 2 members, TLS, authentication on; it tolerates no failure.", "one more host")
 	piped := three.operatorCommand(t, "join", "-")
-	piped.Stdin = strings.NewReader("On the next host:\n\n  kvd cluster join " + token + "\n")
+	piped.Stdin = strings.NewReader("On the next host:\n\n  " + pki.JoinCommand(token) + "\n")
 	output += wantExit(t, piped, 0, "The cluster has 3 members, TLS, authentication on; it tolerates 1 failure.", "kvctl client-certificate NAME")
 	if strings.Contains(output, question) || strings.Contains(output, "Warning") || strings.Contains(output, "Could not check") || strings.Contains(output, "etcdserver") {
 		t.Errorf("the output is\n%s", output)
@@ -156,6 +157,24 @@ func TestJoinErrorNamesUnreachableAddressAndPort(t *testing.T) {
 	cmd := h.clusterCommand(t, "join")
 	cmd.Env = append(cmd.Env, provision.TokenVariable+"="+pki.Token{Addresses: []string{closed}}.String())
 	wantExit(t, cmd, 1, "this host cannot reach the cluster", "check that kvd is running on 127.0.0.1", "ufw allow "+port+"/tcp")
+}
+
+func TestJoinPromptsAtTheTerminalIfTheTokenIsPiped(t *testing.T) {
+	t.Parallel()
+	_, token := createCluster(t)
+	keyboard, terminal := testkit.Terminal(t, 0)
+	testkit.Value(keyboard.WriteString("y\n"))(t)
+	cmd := newTestHost(t, "two").clusterCommand(t, "join", "-", "--ask", "--yes=false")
+	var errs strings.Builder
+	cmd.Stdin, cmd.Stdout, cmd.Stderr = strings.NewReader(token), terminal, &errs
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Setctty: true, Ctty: 1}
+	testkit.Must(t, cmd.Start())
+	terminal.Close()
+	shown, _ := io.ReadAll(keyboard) // It fails once the command has exited.
+	if err := cmd.Wait(); err != nil {
+		t.Fatalf("%v: %s%s", err, shown, &errs)
+	}
+	testkit.Contains(t, string(shown), question, startManually)
 }
 
 func TestJoinReadsTokenFromPrivateSources(t *testing.T) {

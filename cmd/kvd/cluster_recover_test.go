@@ -71,7 +71,7 @@ func TestRecoverAfterQuorumLoss(t *testing.T) {
 	wantExit(t, two.operatorCommand(t, "recover"), 1, "one at https://", "does not respond", "are lost", "a new CA will be created", "use --yes")
 
 	two.address = "127.0.0.2"
-	wantExit(t, two.operatorCommand(t, "recover", "--yes"), 0, "kvd cluster join kvd1-")
+	wantExit(t, two.operatorCommand(t, "recover", "--yes"), 0, "echo kvd1-")
 	two.wantGreeting(t)
 	token := tokenWord.FindString(wantExit(t, two.operatorCommand(t, "recover"), 0, "already has the only member"))
 	three := newServiceHost(t, "three")
@@ -160,7 +160,7 @@ func TestRecoveryWithoutCAKeysStopsOtherSurvivors(t *testing.T) {
 		output, err = survivors[0].operatorCommand(t, "recover", "--yes").CombinedOutput()
 	}
 	testkit.Must(t, err)
-	testkit.Contains(t, string(output), "a new CA will be created", "kvd cluster join kvd1-")
+	testkit.Contains(t, string(output), "a new CA will be created", "echo kvd1-")
 	if conn, err := net.Dial("tcp", net.JoinHostPort(survivors[1].address, survivors[1].peerPort)); err == nil {
 		conn.Close()
 		t.Errorf("the other survivor is still running:\n%s", output)
@@ -177,7 +177,7 @@ func TestRecoverFromASnapshot(t *testing.T) {
 	wantExit(t, one.operatorCommand(t, "recover", "--yes", from, "--replace=1"), 78, "not a member of cluster 1")
 	wantExit(t, one.operatorCommand(t, "recover", "--yes", from, "--revision=2"), 78, "single point in time")
 	fresh := newServiceHost(t, "fresh")
-	wantExit(t, fresh.operatorCommand(t, "recover", "--yes", from), 1, "the cluster may be alive", "kvd cluster join TOKEN")
+	wantExit(t, fresh.operatorCommand(t, "recover", "--yes", from), 1, "the cluster may be alive", "echo TOKEN | kvd cluster join -")
 
 	damaged := []byte(testkit.Read(t, file))
 	damaged[len(damaged)-1]++
@@ -187,12 +187,12 @@ func TestRecoverFromASnapshot(t *testing.T) {
 	wantExit(t, one.operatorCommand(t, "recover", "--yes", from+".gz", "--replace="+first), 1, "is compressed")
 	testkit.Value(two.client(t).Put(boundedContext(t), "still", "alive"))(t)
 
-	wantExit(t, one.operatorCommand(t, "recover", "--yes", from, "--replace="+first), 0, "Removed member two", "member.bad-", "kvd cluster join kvd1-")
+	wantExit(t, one.operatorCommand(t, "recover", "--yes", from, "--replace="+first), 0, "Removed member two", "member.bad-", "echo kvd1-")
 	one.wantGreeting(t)
 	second := one.clusterID(t)
 	later := testkit.Value(one.client(t).Put(boundedContext(t), "later", "kept"))(t).Header.Revision
 	one.service(t, "stop")
-	wantExit(t, one.operatorCommand(t, "recover", "--yes", from, "--replace="+first), 0, "has already restored", "kvd cluster join kvd1-")
+	wantExit(t, one.operatorCommand(t, "recover", "--yes", from, "--replace="+first), 0, "has already restored", "echo kvd1-")
 	if got := testkit.Value(one.client(t).Get(boundedContext(t), "later"))(t); got.Count != 1 {
 		t.Error("the repeated command has discarded a write")
 	}
@@ -216,7 +216,7 @@ func TestRecoverFromASnapshot(t *testing.T) {
 
 	one.service(t, "stop")
 	two.service(t, "stop")
-	wantExit(t, fresh.operatorCommand(t, "recover", "--yes", from), 0, "create a new CA", "kvd cluster join kvd1-")
+	wantExit(t, fresh.operatorCommand(t, "recover", "--yes", from), 0, "create a new CA", "echo kvd1-")
 	fresh.wantGreeting(t)
 }
 
@@ -428,7 +428,7 @@ func TestInterruptedRecoveryResumes(t *testing.T) {
 	}
 	one.mustRunCluster(t, startManually, "recover", from)
 	one.start(t).awaitLine(t, "ready to serve client requests")
-	one.mustRunCluster(t, "kvd cluster join kvd1-", "recover", from)
+	one.mustRunCluster(t, "echo kvd1-", "recover", from)
 	one.wantGreeting(t)
 	one.awaitBackupOfAPut(t, "file://"+one.dir+"/backup", "")
 }
@@ -505,7 +505,7 @@ func TestRecoverOnARunningSpare(t *testing.T) {
 	})
 	wantExit(t, spare.operatorCommand(t, "recover", "--yes"), 78, "nothing was changed", "the cluster is alive")
 	voter.service(t, "stop")
-	wantExit(t, spare.operatorCommand(t, "recover", "--yes"), 0, "clients that watch keys read them again", "kvd cluster join kvd1-")
+	wantExit(t, spare.operatorCommand(t, "recover", "--yes"), 0, "clients that watch keys read them again", "echo kvd1-")
 	spare.wantGreeting(t)
 }
 
@@ -641,7 +641,7 @@ func TestGrowingBackupStopsARecoveryButNotADrill(t *testing.T) {
 		wantExit(t, byName.operatorCommand(t, "recover", "--yes", "--no-start", "--from="+url, generation), 78, "the backup has advanced")
 		replace := "--replace=" + drill.clusterID(t)
 		wantExit(t, drill.operatorCommand(t, "recover", "--yes", "--from="+url), 78, "the backup has advanced", replace)
-		wantExit(t, drill.operatorCommand(t, "recover"), 0, "kvd cluster join kvd1-")
+		wantExit(t, drill.operatorCommand(t, "recover"), 0, "echo kvd1-")
 		wantExit(t, drill.operatorCommand(t, "recover", "--yes", "--from="+url, replace), 0)
 		drill.wantGreeting(t)
 	})
@@ -929,7 +929,7 @@ func (h *testHost) join(t *testing.T, token string) *process {
 
 func (h *testHost) token(t *testing.T) string {
 	t.Helper()
-	return tokenWord.FindString(h.mustRunCluster(t, "kvd cluster join kvd1-", "create"))
+	return tokenWord.FindString(h.mustRunCluster(t, "echo kvd1-", "create"))
 }
 
 // loseData stops the member and moves its data aside, as if the data were lost.

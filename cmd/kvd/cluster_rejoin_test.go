@@ -47,14 +47,14 @@ func TestHostWithRejectedCertificateRejoinsWithItsData(t *testing.T) {
 	// The host loses them while the member is stopped.
 	three.service(t, "stop")
 	testkit.Must(t, os.RemoveAll(filepath.Join(three.data(), "tls")))
-	three.start(t).wantStatus(t, 78, "to obtain new certificates, run 'kvd cluster join TOKEN'")
+	three.start(t).wantStatus(t, 78, "to obtain new certificates, run 'echo TOKEN | kvd cluster join -'")
 	wantExit(t, three.operatorCommand(t, "join", one.token(t)), 0)
 	three.wantPeerAddress(t, id, "127.0.0.1")
 
 	// The same happens to the first signer.
 	one.service(t, "stop")
 	testkit.Must(t, os.Rename(filepath.Join(one.data(), "tls"), filepath.Join(one.dir, "tls")))
-	one.start(t).wantStatus(t, 78, "to obtain new certificates, run 'kvd cluster join TOKEN'")
+	one.start(t).wantStatus(t, 78, "to obtain new certificates, run 'echo TOKEN | kvd cluster join -'")
 	testkit.Must(t, os.Rename(filepath.Join(one.dir, "tls"), filepath.Join(one.data(), "tls")))
 	one.service(t, "start")
 
@@ -126,7 +126,7 @@ func TestCreateSuggestsJoinWithoutCertificatesAndCAKeys(t *testing.T) {
 	for _, dir := range []string{"authority", "tls"} {
 		testkit.Must(t, os.RemoveAll(filepath.Join(one.data(), dir)))
 	}
-	wantExit(t, one.operatorCommand(t, "create"), 78, "has lost its certificates", "kvd cluster join TOKEN")
+	wantExit(t, one.operatorCommand(t, "create"), 78, "has lost its certificates", "echo TOKEN | kvd cluster join -")
 }
 
 func TestSignerOfReplacedCAReissuesLostCertificates(t *testing.T) {

@@ -79,7 +79,7 @@ func TestDryRunsAndRepeatedCommandsChangeNothing(t *testing.T) {
 	}
 	wantUnchanged(t, func() {
 		wantExit(t, one.operatorCommand(t, "create", "--dry-run"), 0, alreadySetUp, dryRunEnded)
-		wantExit(t, one.operatorCommand(t, "create"), 0, alreadySetUp, "kvd cluster join "+token)
+		wantExit(t, one.operatorCommand(t, "create"), 0, alreadySetUp, "echo "+token)
 		wantExit(t, two.operatorCommand(t, "join", token, "--dry-run"), 0, "add this host to the cluster", dryRunEnded)
 	}, one, two)
 	if list := testkit.Value(one.client(t).MemberList(boundedContext(t)))(t); len(list.Members) != 1 {
@@ -97,7 +97,7 @@ func TestDryRunsAndRepeatedCommandsChangeNothing(t *testing.T) {
 	if testkit.Read(t, filepath.Join(two.dir, "pid")) != pid {
 		t.Error("the repeated join has restarted the member")
 	}
-	if strings.Contains(wantExit(t, one.operatorCommand(t, "create"), 0, "kvd cluster join kvd1-"), token) {
+	if strings.Contains(wantExit(t, one.operatorCommand(t, "create"), 0, "echo kvd1-"), token) {
 		t.Error("a token that a host has used is offered for two more")
 	}
 }

@@ -124,7 +124,7 @@ func createCluster(t *testing.T) (h *testHost, token string) {
 	h = newTestHost(t, "one")
 	h.mustRunCluster(t, startManually, "create")
 	h.start(t).awaitLine(t, "ready to serve client requests")
-	output := h.mustRunCluster(t, "kvd cluster join kvd1-", "create")
+	output := h.mustRunCluster(t, "echo kvd1-", "create")
 	// Without compaction, the database eventually fills up.
 	testkit.Contains(t, output, `auto-compaction-retention = "1h"`)
 	return h, tokenWord.FindString(output)
@@ -144,7 +144,7 @@ func TestCreateAndTwoJoinsFormCluster(t *testing.T) {
 		h.mustRunCluster(t, "votes", "join", token) // Repeating a completed join succeeds.
 	}
 	// It also succeeds with another token.
-	others[0].mustRunCluster(t, "votes", "join", tokenWord.FindString(one.mustRunCluster(t, "kvd cluster join kvd1-", "create")))
+	others[0].mustRunCluster(t, "votes", "join", tokenWord.FindString(one.mustRunCluster(t, "echo kvd1-", "create")))
 	ctx := boundedContext(t)
 	c := one.client(t)
 	list := testkit.Value(c.MemberList(ctx))(t)
@@ -200,7 +200,7 @@ func TestCreateKeepsDataOfRunningMember(t *testing.T) {
 	member.stop(t)
 	wantExit(t, one.clusterCommand(t, "create"), 0, startManually)
 	one.start(t).awaitLine(t, "ready to serve client requests")
-	token := tokenWord.FindString(one.mustRunCluster(t, "kvd cluster join kvd1-", "create"))
+	token := tokenWord.FindString(one.mustRunCluster(t, "echo kvd1-", "create"))
 	got := testkit.Value(dial(t, plain).Get(boundedContext(t), "greeting"))(t)
 	if got.Count != 1 {
 		t.Error("the data is gone")
@@ -288,7 +288,7 @@ func TestSetupResumesAfterInterruptionAtEveryStep(t *testing.T) {
 	one.mustRunCluster(t, startManually, "create")
 	one.addConfig(t, "max-learners = 2\n")
 	one.start(t).awaitLine(t, "ready to serve client requests")
-	token := tokenWord.FindString(one.mustRunCluster(t, "kvd cluster join kvd1-", "create"))
+	token := tokenWord.FindString(one.mustRunCluster(t, "echo kvd1-", "create"))
 	if text := one.configText(t); strings.Count(text, "initial-cluster-token") != 1 || strings.Count(text, "initial-cluster-state") != 1 {
 		t.Errorf("the configuration is %s", text)
 	}
@@ -367,7 +367,7 @@ func TestClusterRunsWithExternalCA(t *testing.T) {
 	flags := append([]string{"create"}, certFlags(c)...)
 	one.mustRunCluster(t, startManually, flags...)
 	one.start(t).awaitLine(t, "ready to serve client requests")
-	token := tokenWord.FindString(one.mustRunCluster(t, "kvd cluster join kvd1-", flags...))
+	token := tokenWord.FindString(one.mustRunCluster(t, "echo kvd1-", flags...))
 
 	wantRejectedUnchanged(t, one, newTestHost(t, "two"), "uses an external CA; specify --ca-cert", "join", token)
 	wantRejectedUnchanged(t, one, newTestHost(t, "two"), "is not trusted, so the token was not sent", append([]string{"join", token}, certFlags(testkit.NewCA(t))...)...)

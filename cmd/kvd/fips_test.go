@@ -21,7 +21,7 @@ func TestClusterRunsInBothFIPSModes(t *testing.T) {
 			first := one.start(t)
 			first.awaitLine(t, "ready to serve client requests")
 			first.awaitLine(t, "the backup was verified")
-			token := tokenWord.FindString(one.mustRunCluster(t, "kvd cluster join kvd1-", "create"))
+			token := tokenWord.FindString(one.mustRunCluster(t, "echo kvd1-", "create"))
 			two.mustRunCluster(t, startManually, "join", token)
 			two.start(t)
 			two.awaitSocket(t)

@@ -164,7 +164,7 @@ func (v *validation) checkCertificates(kind datadir.Kind) {
 
 // remedyJoinAgain is the advice for a member of a cluster with the built-in CA that has lost its settings
 // or its certificates.
-const remedyJoinAgain = "run 'kvd cluster join TOKEN' here with a token from 'kvctl cluster invite' " +
+const remedyJoinAgain = "run 'echo TOKEN | kvd cluster join -' here with a token from 'kvctl cluster invite' " +
 	"('kvd cluster create' if this is the only member); the data is kept"
 
 // OpenCopy opens a copy of the member's data directory as a start would, but contacts no peer. It

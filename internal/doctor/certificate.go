@@ -383,7 +383,7 @@ func certificateUses(members []*Member) (uses []certificateUse, unknown []*Membe
 
 // joinAgain is the remedy for a member whose certificate is rejected, in a cluster with the
 // built-in CA.
-const joinAgain = "run `kvctl cluster invite`, then `kvd cluster join TOKEN` on the member's host; the member keeps its data"
+const joinAgain = "run `kvctl cluster invite`, then `echo TOKEN | kvd cluster join -` on the member's host; the member keeps its data"
 
 func (e *examination) checkCA(r *report) {
 	if !e.HasBuiltinCA() {

@@ -45,7 +45,7 @@ func (e *examination) canChange() bool {
 // other members.
 func (e *examination) replacement() string {
 	if e.HasBuiltinCA() {
-		return "run `kvctl cluster invite`, then `kvd cluster join TOKEN` on the member's host"
+		return "run `kvctl cluster invite`, then `echo TOKEN | kvd cluster join -` on the member's host"
 	}
 	return "run `kvd member rejoin` on the member's host"
 }

@@ -52,7 +52,7 @@ func (e *examination) checkQuorum(r *report) {
 	case voters == 1:
 		remedy := "add two members with `kvctl member add`"
 		if e.HasBuiltinCA() {
-			remedy = "add two members: run `kvctl cluster invite --uses=2`, then `kvd cluster join TOKEN` on each new host"
+			remedy = "add two members: run `kvctl cluster invite --uses=2`, then `echo TOKEN | kvd cluster join -` on each new host"
 		}
 		r.add(Warning, "the cluster has only one voter, which is a single point of failure", remedy)
 	case voters%2 == 0:

@@ -257,8 +257,8 @@ func TestEachProblemIsFoundWithItsRemedy(t *testing.T) {
 			e.builtinCA(1, 2).Members[2].metrics.reportsUses = false
 		}, Note, "certificates", "that clients present to m3", "upgrade"},
 		{"a single member with the built-in CA", 1, func(e *examination) { e.builtinCA(1) }, Warning, "quorum", "only one voter", "kvctl cluster invite"},
-		{"expired with the built-in CA", 3, func(e *examination) { e.builtinCA(1, 2).Members[2].PeerCertificate.NotAfter = examined }, Problem, "certificates", "m3's peer certificate has expired", "kvd cluster join TOKEN"},
-		{"down with the built-in CA", 3, func(e *examination) { e.builtinCA(1, 2).down(2, errors.New("x")) }, Problem, "members", "m3 at", "kvd cluster join TOKEN"},
+		{"expired with the built-in CA", 3, func(e *examination) { e.builtinCA(1, 2).Members[2].PeerCertificate.NotAfter = examined }, Problem, "certificates", "m3's peer certificate has expired", "echo TOKEN | kvd cluster join -"},
+		{"down with the built-in CA", 3, func(e *examination) { e.builtinCA(1, 2).down(2, errors.New("x")) }, Problem, "members", "m3 at", "echo TOKEN | kvd cluster join -"},
 		{"unstarted with the built-in CA", 3, func(e *examination) { e.builtinCA(1, 2).down(2, errors.New("x")); e.Members[2].Name = "" }, Warning, "members", "never started", "kvd cluster join"},
 		{"unstarted and needed", 2, func(e *examination) { e.down(1, errors.New("x")); e.Members[1].Name = "" }, Warning, "members", "never started", "kvd cluster recover"},
 	} {

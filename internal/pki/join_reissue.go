@@ -96,7 +96,7 @@ func (s *JoinServer) referral(host *joiningHost) []Peer {
 }
 
 // remedyJoin is the advice for a member that cannot recover automatically.
-const remedyJoin = `run "kvd cluster join TOKEN" on that host, which keeps its data (create a token with kvctl cluster invite)`
+const remedyJoin = `run "echo TOKEN | kvd cluster join -" on that host, which keeps its data (create a token with kvctl cluster invite)`
 
 // reissueByToken issues certificates to a host that has a token and a member's data. The host may
 // use any key. Like reissueByKey, it does not require a quorum.
@@ -160,7 +160,7 @@ const remedyReset = `run "kvd cluster reset" on the host and create a new join t
 
 func errRemoved(id member.ID) error {
 	return rejected("this host was member %s, which has been removed from the cluster; "+
-		"create a new join token (kvctl cluster invite), and run \"kvd cluster join TOKEN\" on the host", id)
+		"create a new join token (kvctl cluster invite), and run \"echo TOKEN | kvd cluster join -\" on the host", id)
 }
 
 // removedElsewhere reports whether any other member knows that a member was removed. It does not

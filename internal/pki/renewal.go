@@ -175,7 +175,7 @@ func (r *Renewal) withSources(ctx context.Context, self member.Member, all []mem
 
 // errNotMigrated means that a migration is waiting for a member.
 var errNotMigrated = errors.New("the member has no certificates from the built-in CA yet; " +
-	"run \"kvd cluster join TOKEN\" on its host (create a token with kvctl cluster invite)")
+	"run \"echo TOKEN | kvd cluster join -\" on its host (create a token with kvctl cluster invite)")
 
 // checkUnmanaged checks a member whose certificates are copied to it by an operator, such as an
 // etcd member.

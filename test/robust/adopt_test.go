@@ -121,7 +121,7 @@ func moveLeaderUnderLoad(hosts []*managed, next *managed) {
 // adopt moves a manually configured cluster to the built-in CA, and returns when no other CA is trusted.
 func adopt(t *testing.T, hosts []*managed) {
 	t.Helper()
-	word := token.FindString(hosts[0].adoptCertificates("kvd cluster join kvd1-", "create"))
+	word := token.FindString(hosts[0].adoptCertificates("echo kvd1-", "create"))
 	for i, h := range hosts[1:] {
 		if i == len(hosts)-2 { // it leads
 			moveLeaderUnderLoad(hosts, hosts[0])

@@ -10,7 +10,8 @@ import (
 )
 
 // joinCommand is the line that "kvd cluster create" and "kvctl cluster invite" print for the next host.
-var joinCommand = regexp.MustCompile(`kvd cluster join kvd1-\S+`)
+// The previous release prints the second form.
+var joinCommand = regexp.MustCompile(`echo kvd1-\S+ \| kvd cluster join -|kvd cluster join kvd1-\S+`)
 
 // signingLine is what signs the request of "kvctl cluster certify".
 var signingLine = regexp.MustCompile(`openssl x509 -req .*`)
@@ -27,7 +28,7 @@ func (h *host) wipe() {
 func (h *host) installAndRun(command string, parts ...string) string {
 	h.t.Helper()
 	p := fixtures(h.t)
-	return h.expect("cp "+p.deb+" kvd.deb && apt install -y ./kvd.deb && "+command+" </dev/null", parts...)
+	return h.expect("cp "+p.deb+" kvd.deb && apt install -y ./kvd.deb && { "+command+"\n} </dev/null", parts...)
 }
 
 // threeCommands makes a cluster of three hosts that have nothing of kvd, as the README says.

@@ -113,7 +113,7 @@ func (s *site) bootstrap() {
 	if s.kind == staticConfig {
 		s.hosts.run("systemctl enable --now --no-block kvd")
 	} else {
-		s.runLines(lines("host1# kvd cluster create --yes --autopilot\nhost2# kvd cluster join TOKEN\nhost3# kvd cluster join TOKEN"))
+		s.runLines(lines("host1# kvd cluster create --yes --autopilot\nhost2# echo TOKEN | kvd cluster join -\nhost3# echo TOKEN | kvd cluster join -"))
 	}
 	s.checkServing()
 }
@@ -220,7 +220,7 @@ func (s *site) spareStaysSpare() {
 		one.waitFor("kvctl status --command-timeout=2s", "NO QUORUM")
 		s.runLines(s.commands(section)[:1])
 		for _, h := range order {
-			s.token = cmp.Or(token.FindString(h.runOnTerminal("kvd cluster join "+s.token)), s.token)
+			s.token = cmp.Or(token.FindString(h.runOnTerminal("echo "+s.token+" | kvd cluster join -")), s.token)
 		}
 		s.checkRecovered()
 		one.expect("kvctl member list | cut -d, -f3,6", "host1, false", "host2, false", three.run("hostname")+", false", "host4, true")

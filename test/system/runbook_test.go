@@ -94,6 +94,7 @@ func TestEveryRecoveryTakesOneCommandPerHost(t *testing.T) {
 			seen := map[string]bool{}
 			for _, line := range kind.commands(block) {
 				name, command, _ := strings.Cut(line, "# ")
+				command = strings.TrimPrefix(command, "echo TOKEN | ")
 				if seen[name] || name == "each" || !strings.HasPrefix(command, "kv") || strings.ContainsAny(command, "|;&$>") {
 					t.Errorf("%s: %q is not the only command on its host, or not a plain kvd or kvctl command", where, line)
 				}
@@ -202,7 +203,7 @@ func (s *site) runWithSlips(lines []string) (output string) {
 		}
 	}
 	for _, line := range lines {
-		if slips(line) && strings.Contains(line, "# kvd ") {
+		if slips(line) && (strings.Contains(line, "# kvd ") || strings.Contains(line, "| kvd ")) {
 			s.write()
 			slip(line)
 		}

@@ -33,8 +33,8 @@ func hostAddress(i int) string { return fmt.Sprint("10.78.0.", i+1) }
 func (g hostGroup) createCluster() {
 	g[0].t.Helper()
 	next := joinCommand.FindString(g[0].run("kvd cluster create </dev/null"))
-	g[1].run(next + " </dev/null")
-	g[2].expect(next+" </dev/null", "The cluster has 3 members, TLS")
+	g[1].run(next)
+	g[2].expect(next, "The cluster has 3 members, TLS")
 	archive := g[0].run("kvctl client-certificate root --dir=/root/tls >/dev/null 2>&1 && tar -cz tls | base64")
 	for _, h := range g[1:] {
 		h.write("/root/archive", archive)

@@ -160,7 +160,7 @@ func (s Self) registeredURLs(p Peer) []string {
 // remedy returns the command with which an operator replaces the member.
 func (s Self) remedy() string {
 	if s.BuiltinCA {
-		return "run 'kvd cluster join TOKEN' on this host, with a token from 'kvctl cluster invite'"
+		return "run 'echo TOKEN | kvd cluster join -' on this host, with a token from 'kvctl cluster invite'"
 	}
 	return "run 'kvd member rejoin' on this host"
 }

@@ -103,7 +103,7 @@ func TestObstaclesPreventRemoval(t *testing.T) {
 		"own alarm":             {func(_ *Self, p *Peer) { p.Corrupt = []member.ID{3} }, actionRemove, ""},
 		"other cluster":         {func(_ *Self, p *Peer) { p.Cluster = 8 }, actionBlocked, "was a member of cluster 7"},
 		"elsewhere":             {func(_ *Self, p *Peer) { p.Elsewhere = true }, actionBlocked, "run 'kvd member rejoin'"},
-		"elsewhere with the CA": {func(s *Self, p *Peer) { s.BuiltinCA, p.Elsewhere = true, true }, actionBlocked, "run 'kvd cluster join TOKEN'"},
+		"elsewhere with the CA": {func(s *Self, p *Peer) { s.BuiltinCA, p.Elsewhere = true, true }, actionBlocked, "run 'echo TOKEN | kvd cluster join -'"},
 		"other name":            {func(s *Self, _ *Peer) { s.Name = "d" }, actionBlocked, `named "c"`},
 		"only etcd":             {func(_ *Self, p *Peer) { p.Obstacle, p.Connected = "runs etcd", nil }, actionBlocked, "a runs etcd"},
 		"spare":                 {func(_ *Self, p *Peer) { p.Members = append(p.Members, learner(4, "d")) }, actionBlocked, "max-learners"},

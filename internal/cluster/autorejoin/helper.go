@@ -117,7 +117,7 @@ func (h *Helper) serve(ctx context.Context, q request, permitted func(*Intent) b
 	case d.Intent == nil:
 	case !permitted(d.Intent):
 		d = blockedf("this host's credential belongs to another member; " +
-			"run 'kvd cluster join TOKEN' with a token from 'kvctl cluster invite'")
+			"run 'echo TOKEN | kvd cluster join -' with a token from 'kvctl cluster invite'")
 	case q.Act && d.Action != actionRecord:
 		if err := h.perform(ctx, d, q.Self.Name); err != nil {
 			d = waitf("%s has failed to %v; retrying", p.Name, err)

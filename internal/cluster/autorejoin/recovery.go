@@ -81,7 +81,7 @@ func (h *Host) Prepare(ctx context.Context) (*Recovery, error) {
 	switch {
 	case h.BuiltinCA && r.client.credential == nil:
 		return nil, r.reportBlocked("there is no credential in " + h.Dir + "; " +
-			"run 'kvd cluster join TOKEN' with a token from 'kvctl cluster invite'")
+			"run 'echo TOKEN | kvd cluster join -' with a token from 'kvctl cluster invite'")
 	case len(r.seeds) > 0:
 		return r, nil
 	case r.damage != "":

@@ -121,7 +121,7 @@ func (f creationFacts) draft(ctx context.Context, d decision) (task, []error) {
 func (c creation) isSingleMember(ctx context.Context) (bool, error) {
 	if c.hasLostCertificates() {
 		return false, errors.New(`this member has lost its certificates; ` +
-			`run "kvd cluster join TOKEN" here, with a token from "kvctl cluster invite" on a host that holds the CA keys`)
+			`run "echo TOKEN | kvd cluster join -" here, with a token from "kvctl cluster invite" on a host that holds the CA keys`)
 	}
 	if !c.member.isRunning() {
 		return false, fmt.Errorf("%s contains the data of a member that is not running; "+
@@ -313,6 +313,6 @@ func (c creation) printToken(ctx context.Context) error {
 	if len(state.members) == 1 {
 		c.Printf("This host is the first member of a new cluster.")
 	}
-	c.Printf("%s\nRun this on each of the next two hosts within %s:\n\n  kvd cluster join %s\n", state, validity, token)
+	c.Printf("%s\nRun this on each of the next two hosts within %s:\n\n  %s\n", state, validity, pki.JoinCommand(token.String()))
 	return nil
 }

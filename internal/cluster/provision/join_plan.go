@@ -35,7 +35,7 @@ func (j *join) decide() (d decision, err error) {
 		return d, errHealthy
 	case isRejoin:
 		return d, errors.Join(f.previewErr, errors.New(`nothing was changed: the cluster cannot replace this member; `+
-			`run "kvctl cluster invite" on another host, and then "kvd cluster join TOKEN" on this host`))
+			`run "kvctl cluster invite" on another host, and then "echo TOKEN | kvd cluster join -" on this host`))
 	case d.state == hoststate.Copy:
 		return d, errClone
 	case !j.hasData() && f.hasForeignCA:

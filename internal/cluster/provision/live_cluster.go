@@ -98,7 +98,8 @@ func CheckRestore(ctx context.Context, c *config.Config, r *offline.Restore, o o
 		return ctx.Err()
 	}
 	return fmt.Errorf("nothing was changed: %s, so the restored member would form a second cluster\n"+
-		"to return this host to the running cluster, run \"kvd member rejoin\" (with the built-in CA, \"kvd cluster join TOKEN\")\n"+
+		"to return this host to the running cluster, run \"kvd member rejoin\" "+
+		"(with the built-in CA, \"echo TOKEN | kvd cluster join -\")\n"+
 		"to restore the whole cluster, use \"kvd cluster recover --from\", or first stop kvd on all of its hosts", found)
 }
 

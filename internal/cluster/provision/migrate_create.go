@@ -104,7 +104,7 @@ func (m *migration) create(ctx context.Context) error {
 	}
 	m.Printf("This host now holds the cluster's CA. %s\n"+
 		"\"kvctl cluster certificates\" on this host shows which members have migrated.\n"+
-		"Run this on %s within %s:\n\n  kvd cluster join %s\n", clients, where, validity, token)
+		"Run this on %s within %s:\n\n  %s\n", clients, where, validity, pki.JoinCommand(token.String()))
 	return nil
 }
 
@@ -153,7 +153,7 @@ func (m *migration) reissue(ctx context.Context) error {
 		return err
 	}
 	m.Printf(`This member has new certificates. If other members have lost theirs too, ` +
-		`run "kvctl cluster invite" here and "kvd cluster join TOKEN" there.`)
+		`run "kvctl cluster invite" here and "echo TOKEN | kvd cluster join -" there.`)
 	return nil
 }
 

@@ -79,10 +79,10 @@ func (r *recovery) usesTokens() bool { return r.configured() || r.data.has(pki.K
 // joinAdvice tells the user how this host joins a cluster that runs on other hosts.
 func (r *recovery) joinAdvice(l localState) string {
 	if r.usesTokens() {
-		return `run "kvctl cluster invite" there and "kvd cluster join TOKEN" here`
+		return `run "kvctl cluster invite" there and "echo TOKEN | kvd cluster join -" here`
 	}
 	if l.id == 0 && len(r.configuredMembers()) == 0 { // A new host does not know the kind of cluster.
-		return `run "kvctl cluster invite" there and "kvd cluster join TOKEN" here (with static configuration, ` +
+		return `run "kvctl cluster invite" there and "echo TOKEN | kvd cluster join -" here (with static configuration, ` +
 			`set up kvd.toml and run "kvd member rejoin")`
 	}
 	return `run "kvd member rejoin" here`

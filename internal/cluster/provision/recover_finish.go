@@ -14,6 +14,7 @@ import (
 	"kvd/internal/base/clock"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
+	"kvd/internal/pki"
 	"kvd/internal/state/member"
 )
 
@@ -167,5 +168,5 @@ func (r *recovery) joinCommand(ctx context.Context) (string, error) {
 		}
 	}
 	token, err := r.data.createToken([]string{r.config.Advertise.Peer[0].Host}, max(2, len(r.others)))
-	return fmt.Sprint("kvd cluster join ", token), err
+	return pki.JoinCommand(token.String()), err
 }

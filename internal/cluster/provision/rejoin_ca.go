@@ -24,7 +24,7 @@ func rejoinWithCA(ctx context.Context, c *config.Config, r *rejoin, known []memb
 	token, err := requestToken(ctx, c, r, known)
 	if err != nil {
 		return fmt.Errorf("nothing was changed: this cluster uses the built-in CA, and this host could not obtain a join token: %w\n"+
-			"run 'kvctl cluster invite' on another host, and then 'kvd cluster join TOKEN' on this host", err)
+			"run 'kvctl cluster invite' on another host, and then 'echo TOKEN | kvd cluster join -' on this host", err)
 	}
 	r.old.Release()
 	o := &Options{

@@ -447,7 +447,7 @@ func TestRejoinWithBuiltinCANeedsJoinToken(t *testing.T) {
 	c.Member.Name, c.Member.DataDir = "n3", s.options.DataDir
 	c.PeerTLS.CertFile = filepath.Join(s.options.DataDir, "tls", "peer.crt")
 	err := Rejoin(t.Context(), c, RejoinOptions{Yes: true, Endpoints: []string{"https://127.0.0.1:1"}}, &s.output, nil)
-	if err == nil || !strings.Contains(err.Error(), "'kvctl cluster invite'") || !strings.Contains(err.Error(), "'kvd cluster join TOKEN'") {
+	if err == nil || !strings.Contains(err.Error(), "'kvctl cluster invite'") || !strings.Contains(err.Error(), "'echo TOKEN | kvd cluster join -'") {
 		t.Error(err)
 	}
 	if got := s.left(); !slices.Equal(got, []string{"member"}) {

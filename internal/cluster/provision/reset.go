@@ -218,7 +218,7 @@ func (r *reset) verify(context.Context) error {
 	if r.data.Root != nil && wal.Exists(r.data.layout.Paths().Log) {
 		return fmt.Errorf("a member was started in %s during the reset; stop it, and run this command again", r.data.path)
 	}
-	next := "kvd cluster create, or kvd cluster join TOKEN"
+	next := "kvd cluster create, or echo TOKEN | kvd cluster join -"
 	if r.config.path == "" {
 		next = "kvd member rejoin"
 	}

@@ -24,7 +24,8 @@ import (
 var ErrNotMounted = errors.New("not mounted")
 
 // rejoinRemedy says how a member of a larger cluster gives up its data.
-const rejoinRemedy = "to fetch the data from other members, run 'kvd member rejoin' ('kvd cluster join TOKEN' with the built-in CA)"
+const rejoinRemedy = "to fetch the data from other members, run 'kvd member rejoin' " +
+	"('echo TOKEN | kvd cluster join -' with the built-in CA)"
 
 // location is the location of a file or directory.
 type location struct {

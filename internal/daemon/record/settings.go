@@ -20,7 +20,7 @@ const takeoverDir = "kvd-takeover"
 
 // restoreRemedy says how a member gets its settings back.
 const restoreRemedy = "to continue as before, restore the configuration " +
-	"(with the built-in CA, run 'kvd cluster join TOKEN', or 'kvd cluster create' on the only member; the data is kept)"
+	"(with the built-in CA, run 'echo TOKEN | kvd cluster join -', or 'kvd cluster create' on the only member; the data is kept)"
 
 // protections reports, for each option that protects a port, whether that protection is in effect.
 func protections(c *config.Config) map[string]bool {

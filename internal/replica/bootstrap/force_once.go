@@ -171,7 +171,8 @@ func (e *unconfirmedError) Is(kind error) bool { return kind == ErrCluster }
 
 func (e *unconfirmedError) Error() string {
 	return fmt.Sprintf(`the restored member was not started, because %v; to confirm the restore, run "kvd cluster recover" again; `+
-		`to return this host to a running cluster, run "kvd member rejoin" (with the built-in CA, "kvd cluster join TOKEN")`, e.reason)
+		`to return this host to a running cluster, run "kvd member rejoin" `+
+		`(with the built-in CA, "echo TOKEN | kvd cluster join -")`, e.reason)
 }
 
 var errOutdatedRequest = errors.New("the request is outdated")
