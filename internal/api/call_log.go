@@ -43,7 +43,7 @@ func (m *method) audit(ctx context.Context, request any, err error) {
 // auditLogIsBehind reports whether new calls must wait, so that no audit record is lost. That includes
 // reads, because any call is audited if it is denied.
 func (d *dispatcher) auditLogIsBehind() bool {
-	return d.o.Audit != AuditNone && d.o.AuditLog != nil && d.o.AuditLog.Congested()
+	return d.o.Audit != AuditNone && d.auditLog != nil && d.auditLog.Congested()
 }
 
 func (call *unaryCall) awaitAuditLog() error {
@@ -52,7 +52,7 @@ func (call *unaryCall) awaitAuditLog() error {
 		return nil
 	}
 	began := time.Now()
-	err := d.o.AuditLog.AwaitDrain(call)
+	err := d.auditLog.AwaitDrain(call)
 	call.otherWait += time.Since(began)
 	return toStatus(err)
 }

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"time"
 
-	"kvd/internal/daemon/logging"
 	"kvd/internal/state/member"
 )
 
@@ -19,8 +18,6 @@ type Options struct {
 	MaxRequestBytes int
 	// Audit selects the requests for the audit log. The default is none.
 	Audit Audit
-	// AuditLog is the log that receives the audit records. Requests wait while it is congested. It may be nil.
-	AuditLog *logging.Logger
 	// RangeBytes limits the memory of range responses. The default is unlimited.
 	RangeBytes int64
 	// MaxInflight limits the concurrent requests of all clients together. The default is 16384.

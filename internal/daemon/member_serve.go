@@ -50,9 +50,8 @@ func (m *memberRole) connect() (err error) {
 	if err != nil {
 		return err
 	}
-	options := m.settings.apiOptions(m.plaintext.addresses)
-	options.AuditLog = m.in.Logger
-	m.api = api.New(options, api.Dependencies{
+	m.api = api.New(m.settings.apiOptions(m.plaintext.addresses), api.Dependencies{
+		AuditLog:          m.in.Logger,
 		Memory:            m.settings.memory,
 		CurrentRangeBytes: m.settings.availableRangeBytes(),
 		Processors:        m.processors,

@@ -152,7 +152,7 @@ func (e *examination) checkAuditLog(r *report) {
 	for _, m := range e.Members {
 		if s, found := m.symptom(symptom.AuditRecordsLost); found {
 			r.add(Warning, m.Label()+": "+s.Text,
-				"the log output stalled or failed; check `systemctl status systemd-journald`, or the disk of the log file").about(m)
+				"the log output stalled or failed; check journald, the log collector, or the disk of the log file").about(m)
 		}
 	}
 }
