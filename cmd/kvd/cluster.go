@@ -139,7 +139,7 @@ func newClusterJoinCommand(t *tool) *cobra.Command {
 			}
 			c := o.console(t)
 			// The token has used up standard input. A command whose output is redirected must not wait for a reply.
-			if slices.Equal(args, []string{"-"}) && terminal.IsTerminal(t.out) {
+			if slices.Equal(args, []string{"-"}) && terminal.WritesToTerminal(t.out) {
 				if keyboard, err := os.Open("/dev/tty"); err == nil {
 					defer keyboard.Close()
 					c.in = keyboard

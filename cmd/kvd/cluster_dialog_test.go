@@ -164,7 +164,8 @@ func TestJoinPromptsAtTheTerminalIfTheTokenIsPiped(t *testing.T) {
 	_, token := createCluster(t)
 	keyboard, terminal := testkit.Terminal(t, 0)
 	testkit.Value(keyboard.WriteString("y\n"))(t)
-	cmd := newTestHost(t, "two").clusterCommand(t, "join", "-", "--ask", "--yes=false")
+	cmd := newTestHost(t, "two").clusterCommand(t, "join", "-", "--ask")
+	cmd.Args = append(cmd.Args, "--yes=false")
 	var errs strings.Builder
 	cmd.Stdin, cmd.Stdout, cmd.Stderr = strings.NewReader(token), terminal, &errs
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Setctty: true, Ctty: 1}
