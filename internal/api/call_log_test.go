@@ -3,6 +3,7 @@ package api
 import (
 	"fmt"
 	"log/slog"
+	"os"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -47,6 +48,31 @@ func TestLogLevelDoesNotHideAuditRecords(t *testing.T) {
 	testkit.Value(pb.NewKVClient(conn).Put(t.Context(), &pb.PutRequest{Key: []byte("k")}))(t)
 	testkit.Must(t, log.Close())
 	testkit.Contains(t, testkit.Read(t, path), "KV/Put")
+}
+
+func TestRequestsWaitForACongestedAuditLog(t *testing.T) {
+	testkit.Slow(t)
+	unread, output, err := os.Pipe()
+	testkit.Must(t, err)
+	defer output.Close()
+	log := testkit.Value(logging.New(logging.Options{
+		Format: "json", Audit: true, Outputs: []string{fmt.Sprint("/proc/self/fd/", output.Fd())},
+	}))(t)
+	defer log.Close()
+	defer unread.Close()
+	s := newFakeMember(t)
+	conn, server := servingMember(t, s, s, Options{Audit: AuditWrites}, log.Logger)
+	server.dispatcher.auditLog = log
+	for range 2048 {
+		log.Info(strings.Repeat("x", 1024))
+	}
+	if !log.Congested() {
+		t.Fatal("the log is not congested")
+	}
+	testkit.Value(pb.NewKVClient(conn).Put(t.Context(), &pb.PutRequest{Key: []byte("k")}))(t)
+	if log.Congested() {
+		t.Error("the request did not wait until the output counted as stalled")
+	}
 }
 
 func TestOnlyStatusRequestsCanBeMarkedAsPolls(t *testing.T) {
