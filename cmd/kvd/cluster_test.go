@@ -126,7 +126,7 @@ func createCluster(t *testing.T) (h *testHost, token string) {
 	h = newTestHost(t, "one")
 	h.mustRunCluster(t, startManually, "create")
 	h.start(t).awaitLine(t, "ready to serve client requests")
-	return h, tokenWord.FindString(h.mustRunCluster(t, "kvd cluster join kvd1-", "create"))
+	return h, tokenWord.FindString(h.mustRunCluster(t, "echo kvd1-", "create"))
 }
 
 func TestCreateAndTwoJoinsFormCluster(t *testing.T) {
@@ -143,7 +143,7 @@ func TestCreateAndTwoJoinsFormCluster(t *testing.T) {
 		h.mustRunCluster(t, "votes", "join", token) // Repeating a completed join succeeds.
 	}
 	// It also succeeds with another token.
-	others[0].mustRunCluster(t, "votes", "join", tokenWord.FindString(one.mustRunCluster(t, "kvd cluster join kvd1-", "create")))
+	others[0].mustRunCluster(t, "votes", "join", tokenWord.FindString(one.mustRunCluster(t, "echo kvd1-", "create")))
 	ctx := boundedContext(t)
 	c := one.client(t)
 	list := testkit.Value(c.MemberList(ctx))(t)
@@ -313,7 +313,7 @@ func TestSetupResumesAfterInterruptionAtEveryStep(t *testing.T) {
 	one.mustRunCluster(t, startManually, "create")
 	one.addConfig(t, "max-learners = 2\n")
 	one.start(t).awaitLine(t, "ready to serve client requests")
-	token := tokenWord.FindString(one.mustRunCluster(t, "kvd cluster join kvd1-", "create"))
+	token := tokenWord.FindString(one.mustRunCluster(t, "echo kvd1-", "create"))
 	if text := one.configText(t); strings.Count(text, "initial-cluster-token") != 1 || strings.Count(text, "initial-cluster-state") != 1 {
 		t.Errorf("the configuration is %s", text)
 	}
@@ -392,7 +392,7 @@ func TestClusterRunsWithExternalCA(t *testing.T) {
 	flags := append([]string{"create"}, certFlags(c)...)
 	one.mustRunCluster(t, startManually, flags...)
 	one.start(t).awaitLine(t, "ready to serve client requests")
-	token := tokenWord.FindString(one.mustRunCluster(t, "kvd cluster join kvd1-", flags...))
+	token := tokenWord.FindString(one.mustRunCluster(t, "echo kvd1-", flags...))
 
 	wantRejectedUnchanged(t, one, newTestHost(t, "two"), "uses an external CA; specify --ca-cert", "join", token)
 	wantRejectedUnchanged(t, one, newTestHost(t, "two"), "is not trusted, so the token was not sent", append([]string{"join", token}, certFlags(testkit.NewCA(t))...)...)

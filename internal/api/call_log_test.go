@@ -2,6 +2,9 @@ package api
 
 import (
 	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -9,6 +12,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/metadata"
 
+	"kvd/internal/daemon/logging"
 	"kvd/internal/testkit"
 )
 
@@ -33,6 +37,41 @@ func TestAuditNamesTheBranchAndItsWrites(t *testing.T) {
 			testkit.Value(kv.Txn(t.Context(), txn))(t)
 			testkit.Contains(t, log.String()[before:], want)
 		}
+	}
+}
+
+func TestLogLevelDoesNotHideAuditRecords(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "log")
+	log := testkit.Value(logging.New(logging.Options{Level: slog.LevelError, Format: "json", Outputs: []string{path}}))(t)
+	s := newFakeMember(t)
+	conn, _ := servingMember(t, s, s, Options{Audit: AuditWrites}, log.Logger)
+	testkit.Value(pb.NewKVClient(conn).Put(t.Context(), &pb.PutRequest{Key: []byte("k")}))(t)
+	testkit.Must(t, log.Close())
+	testkit.Contains(t, testkit.Read(t, path), "KV/Put")
+}
+
+func TestRequestsWaitForACongestedAuditLog(t *testing.T) {
+	testkit.Slow(t)
+	unread, output, err := os.Pipe()
+	testkit.Must(t, err)
+	defer output.Close()
+	log := testkit.Value(logging.New(logging.Options{
+		Format: "json", Audit: true, Outputs: []string{fmt.Sprint("/proc/self/fd/", output.Fd())},
+	}))(t)
+	defer log.Close()
+	defer unread.Close()
+	s := newFakeMember(t)
+	conn, server := servingMember(t, s, s, Options{Audit: AuditWrites}, log.Logger)
+	server.dispatcher.auditLog = log
+	for range 2048 {
+		log.Info(strings.Repeat("x", 1024))
+	}
+	if !log.Congested() {
+		t.Fatal("the log is not congested")
+	}
+	testkit.Value(pb.NewKVClient(conn).Put(t.Context(), &pb.PutRequest{Key: []byte("k")}))(t)
+	if log.Congested() {
+		t.Error("the request did not wait until the output counted as stalled")
 	}
 }
 

@@ -52,6 +52,7 @@ func (m *memberRole) connect() (err error) {
 	}
 	layout := identityOptions(m.config)
 	m.api = api.New(m.settings.apiOptions(m.plaintext.addresses), api.Dependencies{
+		AuditLog:          m.in.Logger,
 		Memory:            m.settings.memory,
 		CurrentRangeBytes: m.settings.availableRangeBytes(),
 		Processors:        m.processors,
