@@ -43,8 +43,10 @@ func newClientCertificateCommand(p *program) *cobra.Command {
 creates the user if necessary. Run it on a member that holds the CA keys.
 
 The command writes NAME.crt, NAME.key and ca.crt, readable only by their owner. Run it
-again to renew the certificate. Renewal keeps the private key, and the owner and mode of
-the files. Restart the application afterward, because many read the files only once.
+again to renew the certificate. In the first third of its lifetime, the certificate stays
+the same unless its CA or --ttl has changed. Renewal keeps the owner and mode of the files,
+and the private key unless that is revoked. Restart the application afterward, because
+many read the files only once.
 
 With --renewable, the application's host can renew the certificate itself. Copy the
 directory to /etc/kvctl/NAME there, and enable kvd-renew@NAME.timer. That timer runs this
@@ -250,9 +252,14 @@ func (o *clientCertificateOptions) seal(s *session, out adminclient.OutputDir, u
 
 // adviseDeployment says what the replacement of a certificate leaves to the operator.
 func (s *session) adviseDeployment(files *adminclient.ClientFiles) {
-	if files.KeyWasRevoked {
-		s.warnf("Warning: an earlier certificate for %s is revoked. If that key has leaked, revoke the new certificate too, "+
-			"empty the key file, and repeat this command.\n", files.Key)
+	if ports := describePorts(files.Ports); ports != "" {
+		s.warnf("Warning: the files may not work at every member.%s\n", ports)
+	}
+	if files.KeyReplaced {
+		s.warnf("%s has a new key, because a certificate for the previous one was revoked.\n", files.Key)
+	}
+	if files.Unchanged {
+		s.warnf("The files were up to date, and have not changed.\n")
 	}
 	if files.Renewed {
 		s.warnf("Restart the applications that use these files. To see which certificates are in use, run: kvctl cluster certificates\n")

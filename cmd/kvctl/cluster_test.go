@@ -9,7 +9,6 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-	"testing/synctest"
 
 	"google.golang.org/grpc/grpclog"
 
@@ -64,11 +63,15 @@ func TestJoinTokenCommandsUseTheLocalSocket(t *testing.T) {
 		{[]string{"rotate"}, 200, `{"step":"replacing","unknown":["member two is silent"]}`, 0, "are unknown:\n\n  member two is silent\n", "POST "},
 		{[]string{"rotate"}, 200, `{"step":"replacing","programs":["gone"]}`, 0, "kvctl cluster revoke USER", looked},
 		{[]string{"rotate"}, 200, `{"step":"replacing","programs":["app"]}`, 0, "No new key was created", looked},
-		{[]string{"rotate", "--now"}, 200, `{"ca":"1","programs":["app"]}`, 0, "new certificates:\n\n  app\n", `POST /kvd/cluster/rotation {"begin":true}`},
-		{[]string{"rotate", "--now"}, 200, `{"ca":"1","programs":["app"],"just-ended":true}`, cli.ExitError, "no rotation to end", "GET "},
+		{[]string{"rotate", "--now"}, 200, "", cli.ExitError, "unknown flag: --now", ""},
+		{[]string{"rotate", "--yes"}, 200, "", cli.ExitBadArgs, "requires --finish", ""},
+		{[]string{"rotate", "--finish", "--yes"}, 200, `{"ca":"1"}`, 0, "Nothing was changed", looked},
+		{[]string{"rotate", "--finish"}, 200, `{"step":"replacing","programs":["app"]}`, cli.ExitError, "new certificates:\n\n  app\n", looked},
+		{[]string{"rotate", "--finish"}, 200, `{"step":"replacing","elsewhere":["lost"]}`, cli.ExitError, "add --yes", looked},
+		{[]string{"rotate", "--finish"}, 200, `{"ports":[{"member":"two","other-cas":["CN=own"]}]}`, cli.ExitError, "two accepts certificates from CN=own", looked},
 		{[]string{"rotate", "--status"}, 200, `{"created":"2026-01-15T03:04:05Z"}`, 0, "No CA rotation is in progress. The newest CA keys date from 2026-01-1", looked},
 		{[]string{"rotate", "--status"}, 200, `{"step":"introducing","waiting":"member two"}`, 0, "waiting:\n\n  member two\n", looked},
-		{[]string{"rotate", "--status", "--now"}, 200, "", cli.ExitBadArgs, "cannot be combined", ""},
+		{[]string{"rotate", "--status", "--finish"}, 200, "", cli.ExitBadArgs, "cannot be combined", ""},
 		{[]string{"authority"}, 200, `{"signers":"several","life":"1h","holders":["one","two"]}`, 0, "Available signers: one, two\n", "GET /kvd/cluster/policy "},
 		{[]string{"authority", "--signers=one", "--certificate-life=1h"}, 200, `{"signers":"one"}`, 0, "Signers: one\n", `PUT /kvd/cluster/policy {"signers":"one","life":"1h0m0s"}`},
 		{[]string{"invite"}, 403, "this takes a system user", cli.ExitError, "this takes a system user", "POST "},
@@ -84,50 +87,10 @@ func TestJoinTokenCommandsUseTheLocalSocket(t *testing.T) {
 	}
 }
 
-func TestApprovalToEndARotationStartsNone(t *testing.T) {
-	for _, c := range []struct {
-		step, input string
-		approved    bool
-	}{
-		{"replacing", "yes\n", true},
-		{"", "yes\n", false},
-		{"", "new\n", true},
-		{"replacing", "new\n", false},
-		{"replacing", "no\n", false},
-		{"replacing", "", true}, // The input stays open, as under ssh.
-		{"", "", true},
-		{"", "kvctl client-certificate app\n", true},
-		{"just ended", "", false},
-		{"just ended", "new\n", true},
-	} {
-		synctest.Test(t, func(t *testing.T) {
-			open, w := io.Pipe()
-			defer w.Close()
-			s := &session{program: &program{in: io.MultiReader(strings.NewReader(c.input), open), errs: io.Discard}}
-			plan := adminclient.RotationPlan{State: adminclient.Rotation{Step: c.step}, Ask: true}
-			if c.step == "just ended" {
-				plan.State = adminclient.Rotation{JustEnded: true}
-			}
-			if err := confirmRotation(t.Context(), s, plan, true); (err == nil) != c.approved {
-				t.Errorf("%+v: %v", c, err)
-			}
-		})
-	}
-}
-
-func TestRotationLeavesTheRestOfAPipedScriptUnread(t *testing.T) {
-	const rest = "kvctl client-certificate app\n"
-	for _, reply := range []string{"", "new\n"} {
-		in, w, err := os.Pipe()
-		testkit.Must(t, err)
-		defer in.Close()
-		testkit.Value(w.WriteString(reply + rest))(t)
-		w.Close()
-		s := &session{program: &program{in: in, errs: io.Discard}}
-		testkit.Must(t, confirmRotation(t.Context(), s, adminclient.RotationPlan{Ask: true}, true))
-		if got := testkit.Value(io.ReadAll(in))(t); string(got) != rest {
-			t.Errorf("after the reply %q, the script continues with %q", reply, got)
-		}
+func TestPipedReplyDoesNotEndARotation(t *testing.T) {
+	in := strings.NewReader("yes\n")
+	if err := confirmFinish(t.Context(), &session{program: &program{in: in, errs: io.Discard}}); err == nil || in.Len() == 0 {
+		t.Errorf("%v, and %d bytes are unread", err, in.Len())
 	}
 }
 

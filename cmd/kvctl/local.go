@@ -14,6 +14,7 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/pki/adminclient"
+	"kvd/internal/pki/clientcert"
 )
 
 const defaultEndpoint = "127.0.0.1:2379"
@@ -85,6 +86,8 @@ func (s *session) callLocalAPI(method, path string, req, response any) error {
 			"because it was not created with \"kvd cluster create\""))
 	case status == http.StatusNotFound || status == http.StatusMethodNotAllowed:
 		return cli.Fail(cli.ExitError, errNoLocalEndpoint)
+	case status == http.StatusGone:
+		return clientcert.ErrKeyRevoked
 	case status != http.StatusOK:
 		return cli.Fail(cli.ExitError, errors.New(strings.TrimSpace(string(body))))
 	}

@@ -187,7 +187,7 @@ func TestOnlyHarmlessLocalCommandsWorkWhileTheEndpointsAreDown(t *testing.T) {
 	for code, commands := range map[int][]string{
 		0: {"ui", "cluster invite", "cluster invitations", "cluster certificates", "cluster authority", "cluster rotate --status"},
 		cli.ExitBadArgs: {
-			"cluster revoke app", "cluster uninvite 1", "cluster rotate", "cluster rotate --now", "cluster authority --signers=one",
+			"cluster revoke app", "cluster uninvite 1", "cluster rotate", "cluster rotate --finish --yes", "cluster authority --signers=one",
 			"client-certificate app --dir " + t.TempDir(), "cluster certificates --export " + t.TempDir(),
 		},
 	} {

@@ -13,7 +13,6 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/base/bounded"
-	"kvd/internal/base/shell"
 	"kvd/internal/base/terminal"
 	"kvd/internal/base/textfile"
 	"kvd/internal/client/apiclient"
@@ -80,7 +79,10 @@ works only while authentication is enabled.
 	}
 	get.Flags().BoolVar(&detail, "detail", false, "also show the permissions of each role")
 	group.AddCommand(add, passwd, get,
-		&cobra.Command{Use: "delete <user name>", Short: "Deletes a user", Run: p.run(withName(runUserDelete))},
+		&cobra.Command{
+			Use: "delete <user name>", Short: "Deletes a user", Run: p.run(withName(runUserDelete)),
+			Long: "Deletes a user, and revokes the user's client certificates from the built-in CA.",
+		},
 		&cobra.Command{Use: "list", Short: "Lists all users", Run: p.run(runUserList)},
 		&cobra.Command{Use: "grant-role <user name> <role name>", Short: "Grants a role to a user", Run: p.run(runUserGrant)},
 		&cobra.Command{Use: "revoke-role <user name> <role name>", Short: "Revokes a role from a user", Run: p.run(runUserRevoke)},
@@ -187,8 +189,7 @@ func runUserDelete(p *program, cmd *cobra.Command, user string) error {
 		return emptyView{(*pb.AuthUserDeleteResponse)(resp), fmt.Sprintf("User %s deleted", user)}, err
 	})
 	if err == nil {
-		p.printHint("any client certificates of this user remain valid; with the built-in CA, run on a signer: " +
-			"sudo kvctl cluster revoke " + shell.Quote(user))
+		p.printHint("the built-in CA revokes the certificates of a deleted user; revoke those from any other CA yourself")
 	}
 	return err
 }

@@ -26,6 +26,7 @@ type users struct {
 	accounts  *accounts
 	authn     *authenticator
 	passwords *credential.Passwords
+	revoke    func(ctx context.Context, user string) error // see Dependencies.RevokeUser
 }
 
 func (u *users) register(d *dispatcher) {
@@ -36,7 +37,7 @@ func (u *users) register(d *dispatcher) {
 	unary(d, rpc.UserAdd, decodeProto[pb.AuthUserAddRequest], u.userAdd)
 	unary(d, rpc.UserGet, decodeProto[pb.AuthUserGetRequest], u.userGet)
 	unary(d, rpc.UserList, decodeProto[pb.AuthUserListRequest], u.userList)
-	registerCommand(d, rpc.UserDelete, func(r *pb.AuthUserDeleteRequest) *state.Request { return &state.Request{AuthUserDelete: r} })
+	unary(d, rpc.UserDelete, decodeProto[pb.AuthUserDeleteRequest], u.userDelete)
 	unary(d, rpc.UserChangePassword, decodeProto[pb.AuthUserChangePasswordRequest], u.userChangePassword)
 	registerCommand(d, rpc.UserGrantRole, func(r *pb.AuthUserGrantRoleRequest) *state.Request {
 		return &state.Request{AuthUserGrantRole: r}
@@ -134,6 +135,23 @@ func (u *users) hashPassword(ctx context.Context, user, password string) (string
 		return "", err
 	}
 	return base64.StdEncoding.EncodeToString(hash), nil
+}
+
+// userDelete deletes a user, and revokes its certificates so that they do not authenticate a later user with that
+// name. It also revokes them if the user is already gone, so that a repeated request completes an interrupted one.
+func (u *users) userDelete(ctx context.Context, r *pb.AuthUserDeleteRequest, _ []byte) (any, error) {
+	result, err := u.commands.submit(ctx, &state.Request{AuthUserDelete: r}, nil)
+	if isGone := err == nil || errors.Is(err, auth.ErrUserNotFound); isGone && u.revoke != nil {
+		revokeErr := u.revoke(context.WithoutCancel(ctx), r.Name)
+		if revokeErr != nil {
+			return nil, status.Errorf(codes.FailedPrecondition, "kvd: the user no longer exists, but its client certificates "+
+				"are not revoked: %v; repeat the deletion once a signer is available, and before you reuse the name", revokeErr)
+		}
+	}
+	if err != nil {
+		return nil, err
+	}
+	return u.commands.encodeResult(ctx, result)
 }
 
 func (u *users) userAdd(ctx context.Context, r *pb.AuthUserAddRequest, _ []byte) (any, error) {

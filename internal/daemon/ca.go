@@ -7,9 +7,11 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
+	"maps"
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
 
 	"github.com/prometheus/client_golang/prometheus"
 
@@ -47,6 +49,8 @@ type certManager interface {
 	// obstacle implements peer.LocatorOptions.Obstacle.
 	obstacle() (reason string, asClone bool)
 	endpoints() []localEndpoint
+	// revokeUser implements api.Dependencies.RevokeUser.
+	revokeUser(ctx context.Context, user string) error
 	// lacksCAKeys returns the value of rolling.Role.LacksCAKeys.
 	lacksCAKeys() bool
 	// stopped reports the final membership of a member whose services have stopped.
@@ -71,6 +75,7 @@ func (manualCertificates) start(*services, prometheus.Registerer, *autorejoin.He
 func (manualCertificates) clientRoutes() map[string]http.HandlerFunc { return nil }
 func (manualCertificates) obstacle() (string, bool)                  { return "", false }
 func (manualCertificates) endpoints() []localEndpoint                { return nil }
+func (manualCertificates) revokeUser(context.Context, string) error  { return nil }
 func (manualCertificates) lacksCAKeys() bool                         { return false }
 func (manualCertificates) stopped(context.Context, member.View)      {}
 
@@ -228,6 +233,18 @@ func (c *builtinCA) obstacle() (string, bool) {
 		return "", false
 	}
 	return c.recovery.Denial()
+}
+
+func (c *builtinCA) revokeUser(ctx context.Context, user string) error {
+	if c.managed == nil {
+		return nil
+	}
+	fleet := c.fleet()
+	revoked, err := fleet.RevokeUser(ctx, c.keyring, c.cluster.Known().Members(), user)
+	if len(revoked) > 0 {
+		c.logger.Info("revoked the certificates of a deleted user", "user", user, "serials", slices.Sorted(maps.Keys(revoked)))
+	}
+	return err
 }
 
 func (c *builtinCA) lacksCAKeys() bool { return c.managed != nil && c.keyring.CA() == nil }

@@ -55,7 +55,7 @@ func warnIfDataDirCopied(c *config.Config, log *slog.Logger) {
 // they have expired, so they are valid regardless of how long the host was down.
 func openManagedCertificates(dataDir string, files pki.Files, keys *pki.CA) (c *managedCertificates, err error) {
 	c = &managedCertificates{dir: filepath.Join(dataDir, pki.TLSDirectory)}
-	c.host = &pki.Host{Files: files, Reload: c.reload, Uses: c.uses}
+	c.host = &pki.Host{Files: files, Reload: c.reload, Uses: c.uses, ClientPort: c.clientPort}
 	if keys != nil {
 		if err := c.host.ReissueExpired(keys); err != nil {
 			return nil, certificatesError(dataDir, "renew this member's certificates", err)
@@ -83,6 +83,7 @@ func certificatesError(dataDir, what string, err error) error {
 func (c *managedCertificates) prepare(files *tlsLoader, sides *tlsSides, ports *config.Listen) {
 	files.reject = c.reject
 	files.presented = c.presented
+	files.presentedToClients = c.presentedToClients
 	files.managedDir = c.dir
 	c.sides = sides
 	*ports = c.plaintext.listen(*ports)
@@ -113,6 +114,21 @@ func (c *managedCertificates) presented(f listen.Files) listen.Files {
 	return f
 }
 
+// presentedToClients is like presented, for the client ports. Clients see the previous certificate until the
+// rotation ends.
+func (c *managedCertificates) presentedToClients(f listen.Files) listen.Files {
+	previous, err := c.host.PreviousClient()
+	switch {
+	case errors.Is(err, fs.ErrNotExist), f.Cert != filepath.Join(c.dir, pki.ClientFile):
+	case err != nil: // Loading then fails and names the file, whereas the new certificate would cut off the clients.
+		f.Cert = filepath.Join(c.dir, pki.PreviousClientFile)
+	default:
+		f.Cert = previous.CertFile
+		f.Key = previous.KeyFile
+	}
+	return f
+}
+
 // reload loads the current TLS files and closes the connections of clients whose certificates were
 // revoked.
 func (c *managedCertificates) reload(ctx context.Context) error {
@@ -130,6 +146,14 @@ func (c *managedCertificates) uses() ([]listen.CertificateUse, time.Duration) {
 		return nil, math.MaxInt64 // No client port uses TLS.
 	}
 	return c.sides.clients.Uses()
+}
+
+// clientPort implements pki.Host.ClientPort.
+func (c *managedCertificates) clientPort() (presented, trusted []*x509.Certificate) {
+	if c.sides.clients == nil {
+		return nil, nil
+	}
+	return c.sides.clients.Loaded()
 }
 
 // membersChanged records the membership and closes the connections of removed members.

@@ -16,6 +16,7 @@ import (
 	"kvd/internal/cluster/restart"
 	"kvd/internal/config"
 	"kvd/internal/pki/admin"
+	"kvd/internal/pki/clientcert"
 	"kvd/internal/state"
 	"kvd/internal/state/auth"
 	"kvd/internal/transport/listen"
@@ -230,6 +231,8 @@ func jsonHandler(handle func(r *http.Request) (any, error)) http.HandlerFunc {
 		switch {
 		case errors.Is(err, admin.ErrNotSigner):
 			http.Error(w, err.Error(), http.StatusNotFound)
+		case errors.Is(err, clientcert.ErrKeyRevoked):
+			http.Error(w, err.Error(), http.StatusGone)
 		case err != nil:
 			http.Error(w, err.Error(), http.StatusBadRequest)
 		default:

@@ -76,6 +76,7 @@ func (m *memberRole) connect() (err error) {
 			return m.maintenance.RaiseVersion(ctx, dryRun) // The manager is created below.
 		},
 		RestoreVersion: func(ctx context.Context) error { return m.maintenance.RestoreVersion(ctx) },
+		RevokeUser:     m.certificates.revokeUser,
 		Dismissal:      func(id member.ID) func() { return m.splitBrain.former.dismissal(id) },
 	})
 	m.cluster.pilot.Changer = m.api.Membership()

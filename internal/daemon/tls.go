@@ -177,6 +177,8 @@ type tlsLoader struct {
 	// presented maps the configured files to the ones that are presented to other members. If it is
 	// nil, the configured files are presented.
 	presented func(listen.Files) listen.Files
+	// presentedToClients is like presented, for the client ports.
+	presentedToClients func(listen.Files) listen.Files
 	// peerURLs, if not nil, returns the current peer URLs of this member and of the others.
 	peerURLs func() (own, others []string)
 	// peerCredentials implements listen.Policy.Peers. It is nil for a proxy.
@@ -247,7 +249,7 @@ func (l tlsLoader) proxy() (t tlsSides, err error) {
 	if names := tlsFileNames(l.config.ClientTLS); t.clients == nil && names != (listen.Files{}) {
 		policy := tlsPolicy(l.config, l.config.ClientTLS)
 		policy.CheckPresented = check
-		t.members, err = newTLSFiles("member", names, policy, l.logger)
+		t.members, err = newTLSFiles("member", names, nil, policy, l.logger)
 		if err != nil {
 			return t, err
 		}
@@ -278,7 +280,7 @@ func (l tlsLoader) clients(check func(file string, cert *x509.Certificate) error
 	// With any other CA, "kvctl status" without --cacert would report itself.
 	policy.ReportDistrust = l.managedDir != ""
 	policy.Peers = l.peerCredentials
-	files, err := newTLSFiles("client", names, policy, l.logger)
+	files, err := newTLSFiles("client", names, l.presentedToClients, policy, l.logger)
 	if err != nil {
 		return nil, err
 	}
@@ -324,18 +326,12 @@ func (l tlsLoader) peers() (*tlsFiles, error) {
 			policy.Sources = l.sources
 		}
 	}
-	presented := names
-	if l.presented != nil {
-		presented = l.presented(names)
-	}
-	files, err := newTLSFiles("peer", presented, policy, l.logger)
+	files, err := newTLSFiles("peer", names, l.presented, policy, l.logger)
 	if err != nil {
 		return nil, err
 	}
 	files.selfSigned = selfSigned
 	files.managedDir = l.managedDir
-	files.presented = l.presented
-	files.configured = names
 	return files, nil
 }
 

@@ -39,13 +39,19 @@ type tlsFiles struct {
 	replaced, rejected atomic.Uint64
 }
 
-// newTLSFiles loads the files of one side.
-func newTLSFiles(side string, names listen.Files, policy listen.Policy, log *slog.Logger) (*tlsFiles, error) {
-	c, err := listen.NewCredentials(names, policy)
+// newTLSFiles loads the files of one side. presented may be nil; see tlsFiles.
+func newTLSFiles(
+	side string, names listen.Files, presented func(listen.Files) listen.Files, policy listen.Policy, log *slog.Logger,
+) (f *tlsFiles, err error) {
+	f = &tlsFiles{side: side, logger: log, presented: presented, configured: names}
+	if presented != nil {
+		names = presented(names)
+	}
+	f.Credentials, err = listen.NewCredentials(names, policy)
 	if err != nil {
 		return nil, fmt.Errorf("%s TLS: %w", side, err)
 	}
-	return &tlsFiles{Credentials: c, side: side, logger: log, configured: names}, nil
+	return f, nil
 }
 
 // credentials returns the credentials for the side's ports, or nil if it does not use TLS.

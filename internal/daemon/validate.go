@@ -148,7 +148,7 @@ func (v *validation) checkCertificates(kind datadir.Kind) {
 		if !side.read || f == (listen.Files{}) || isCredential(fmt.Sprint(f)) {
 			continue
 		}
-		loaded, err := newTLSFiles(side.name, f, tlsPolicy(c, side.files), v.logger)
+		loaded, err := newTLSFiles(side.name, f, nil, tlsPolicy(c, side.files), v.logger)
 		if err != nil {
 			v.report(side.option, err)
 			continue

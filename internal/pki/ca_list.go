@@ -96,6 +96,11 @@ func (l caList) has(id string) bool {
 	return slices.ContainsFunc(l, func(c caCert) bool { return c.id() == id })
 }
 
+// contains reports whether the list has a CA with the key of the given certificate.
+func (l caList) contains(cert *x509.Certificate) bool {
+	return slices.ContainsFunc(l, func(c caCert) bool { return sameKey(c.cert, cert) })
+}
+
 // issuerOf returns the CA in the list that signed cert, or nil.
 func (l caList) issuerOf(cert *x509.Certificate) *caCert {
 	at := slices.IndexFunc(l, func(c caCert) bool { return cert.CheckSignatureFrom(c.cert) == nil })
@@ -112,6 +117,9 @@ func (l caList) pem() (text []byte) {
 	}
 	return text
 }
+
+// clientBundle returns the content of a client's ca.crt.
+func (l caList) clientBundle() []byte { return append(l.pem(), l.parentRoots()...) }
 
 // issue signs template with the active CA and returns the certificate followed by its chain, in
 // PEM.

@@ -18,7 +18,8 @@ import (
 // MaxClientValidity is the longest validity period of a client certificate.
 const MaxClientValidity = 5 * 365 * 24 * time.Hour
 
-// SignClient issues a client certificate for a user.
+// SignClient issues a client certificate for a user. If the key has a recent one with the same lifetime, the result
+// has that serial number and validity period, so repeating a request adds no record.
 func (a *CA) SignClient(key crypto.PublicKey, user string, validity time.Duration) (*adminclient.ClientCertificate, error) {
 	return a.signClient(key, user, validity, false)
 }
@@ -45,15 +46,17 @@ func (a *CA) signClient(key crypto.PublicKey, user string, validity time.Duratio
 	if err != nil {
 		return nil, err
 	}
-	records, err := a.unexpired()
+	id := clientcert.IdentifyKey(keyInfo)
+	everIssued, err := a.issuedRecords()
 	if err != nil {
 		return nil, err
 	}
-	id := clientcert.IdentifyKey(keyInfo)
-	revoked := revokedIn(records)
-	wasRevoked := revoked.hasCertificateFor(id)
-	if revoked.hasKey(id) || wasRevoked && renewable {
-		return nil, fmt.Errorf("a certificate for this key is revoked; empty or delete %s.key to get a new key", user)
+	if revokedIn(everIssued).hasCertificateFor(id) {
+		return nil, fmt.Errorf("%w; empty or delete %s.key to get a new key", clientcert.ErrKeyRevoked, user)
+	}
+	records, err := a.unexpired()
+	if err != nil {
+		return nil, err
 	}
 	isOtherKind := func(c issuedCertificate) bool { return c.serial.Key() == id && c.serial.IsRenewable() != renewable }
 	if slices.ContainsFunc(unrevoked(records), isOtherKind) {
@@ -62,12 +65,20 @@ func (a *CA) signClient(key crypto.PublicKey, user string, validity time.Duratio
 	k := a.current()
 	now := a.now()
 	record := issuedRecord{User: user, Issued: now, NotAfter: now.Add(validity), Issuer: k.clients.active().id()}
-	issued, err := a.issueClient(k, key, issuedCertificate{clientcert.NewSerial(id, renewable), record})
-	if err != nil {
-		return nil, err
+	if present := findNewest(records, record.Issuer)[clientIdentity{user, id}]; present.standsInFor(record) {
+		return a.issueClient(k, key, present)
 	}
-	issued.KeyWasRevoked = wasRevoked
-	return issued, nil
+	return a.issueClient(k, key, issuedCertificate{clientcert.NewSerial(id, renewable), record})
+}
+
+// standsInFor reports whether a new certificate for the same user and key is needless. That holds only for the first
+// third of the lifetime, so that a job that renews at any fixed interval never lets the certificate come close to
+// its expiry by skipping a turn.
+func (r issuedRecord) standsInFor(wanted issuedRecord) bool {
+	lifetime := wanted.period().Lifetime()
+	age := wanted.Issued.Sub(r.Issued)
+	isFresh := age > -clientcert.Backdating && age < lifetime/3
+	return r.Issuer == wanted.Issuer && r.period().Lifetime() == lifetime && isFresh
 }
 
 // issueClient signs and records a client certificate.
@@ -87,7 +98,7 @@ func (a *CA) issueClient(k *keys, key crypto.PublicKey, c issuedCertificate) (*a
 	}
 	return &adminclient.ClientCertificate{
 		Certificate: cert,
-		Clients:     append(k.clients.pem(), k.clients.parentRoots()...),
+		Clients:     k.clients.clientBundle(),
 		NotAfter:    template.NotAfter,
 	}, nil
 }

@@ -2,9 +2,9 @@ package pki
 
 import (
 	"crypto/x509"
+	"errors"
 	"io/fs"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -135,46 +135,70 @@ func TestRenewalThatRacesARotationStaysWithTheOldCA(t *testing.T) {
 	}
 }
 
-func TestRevokedKeyIsCertifiedOnlyAsBefore(t *testing.T) {
+func TestRevokedKeyIsNeverCertifiedAgain(t *testing.T) {
 	f := newFleet(t)
 	a := f.open()
-	ordinary := certIn(t, f.signClient(a, "app", time.Hour).Certificate).PublicKey
-	renewable := f.signRenewable(a, "app").PublicKey
+	keys := []any{certIn(t, f.signClient(a, "app", time.Hour).Certificate).PublicKey, f.signRenewable(a, "app").PublicKey}
 	testkit.Value(a.Revoke("app"))(t)
-	again := testkit.Value(a.SignClient(ordinary, "app", time.Hour))(t)
-	if !again.KeyWasRevoked || testkit.Value(a.revoked())(t).Has(certIn(t, again.Certificate)) {
-		t.Errorf("an ordinary key must get a working certificate and a warning; warning: %t", again.KeyWasRevoked)
+	for range 2 { // The revoked certificates have expired in the second round.
+		for _, key := range keys {
+			_, ordinary := a.SignClient(key, "app", time.Hour)
+			_, renewable := a.SignRenewableClient(key, "other", time.Hour)
+			if !errors.Is(ordinary, clientcert.ErrKeyRevoked) || !errors.Is(renewable, clientcert.ErrKeyRevoked) {
+				t.Errorf("at %v: %v, %v", f.now, ordinary, renewable)
+			}
+		}
+		f.now = f.now.Add(2 * renewableLifetime)
+		f.signClient(a, "other", time.Hour) // This removes expired records.
+		a = f.open()
 	}
-	_, err := a.SignRenewableClient(ordinary, "app", time.Hour)
-	wantError(t, err, "is revoked")
-	_, err = a.SignClient(renewable, "app", time.Hour)
-	wantError(t, err, "is revoked")
 }
 
-func TestRotationNamesEachKeyButWaitsOnlyForRenewableOnes(t *testing.T) {
+func TestRepeatedRequestIssuesACertificateOnlyIfNeeded(t *testing.T) {
+	const lifetime = 30 * time.Hour
 	f := newFleet(t)
 	a := f.open()
-	f.signClient(a, "script", renewableLifetime)
+	last := f.signClient(a, "app", lifetime)
+	expect := func(what string, validity time.Duration, wantNew bool) {
+		t.Helper()
+		f.now = f.now.Add(time.Second)
+		next := f.reissueClient(a, last, validity)
+		if isSame := slices.Equal(certIn(t, next.Certificate).RawTBSCertificate, certIn(t, last.Certificate).RawTBSCertificate); isSame == wantNew {
+			t.Errorf("%s: the certificate is the same: %t", what, isSame)
+		}
+		last = next
+	}
+	expect("a repetition", lifetime, false)
+	f.now = f.now.Add(lifetime / 3)
+	expect("after a third", lifetime, true)
+	expect("another lifetime", time.Hour, true)
+	expect("the first lifetime again", lifetime, true)
+	f.rotate()
+	a = f.open()
+	expect("a new CA", lifetime, true)
+}
+
+func TestRotationWaitsForEveryKeyOfAUser(t *testing.T) {
+	f := newFleet(t)
+	a := f.open()
+	ordinary := certIn(t, f.signClient(a, "script", renewableLifetime).Certificate)
 	renewable := f.signRenewable(a, "app")
 	testkit.Value(a.Rotate())(t)
 	f.passes(a, 3)
 	f.signClient(a, "script", renewableLifetime)
 	f.signRenewable(a, "app")
 	f.now = f.now.Add(2 * maxClientGrace)
-	f.passes(a, 2)
-	if r := testkit.Value(a.rotation(noClients))(t); len(r.OrdinaryKeys) != 1 || len(r.RenewableKeys) != 1 || len(r.Users) > 0 {
-		t.Fatalf("the rotation is %+v", r)
+	for i, cert := range []*x509.Certificate{renewable, ordinary} {
+		f.passes(a, 2)
+		if r := testkit.Value(a.rotation(noClients))(t); !r.InProgress() || len(r.Keys) != 2-i || len(r.Users) > 0 {
+			t.Fatalf("after %d revocations, the rotation is %+v", i, r)
+		}
+		testkit.Value(a.Revoke(string(clientcert.SerialOf(cert))))(t)
 	}
-	testkit.Value(a.Revoke(string(clientcert.SerialOf(renewable))))(t)
 	f.passes(a, 2)
 	if a.current().step != Idle {
-		t.Error("the rotation waits for a key that a script has replaced")
+		t.Error("the rotation waits for a revoked key")
 	}
-	var notes []string
-	for _, e := range testkit.Value(a.clientEntries())(t) {
-		notes = append(notes, e.Of+": "+e.Note)
-	}
-	testkit.Contains(t, strings.Join(notes, "\n"), "user app: renewable\nuser script: \nuser app: revoked\nuser script: issued by the old CA;")
 }
 
 func TestCertificateOfAnOlderSignerIsReplacedByAnyKey(t *testing.T) {

@@ -9,6 +9,8 @@ import (
 	"encoding/json"
 	"errors"
 	"net/http"
+	"sync"
+	"time"
 
 	"kvd/internal/state/member"
 )
@@ -107,6 +109,22 @@ func CallPeer[A any](ctx context.Context, remote Remote, to member.Member, endpo
 	}
 	err = json.Unmarshal(text, &response)
 	return response, err
+}
+
+// askEach calls ask concurrently for all members, and returns the results in their order.
+func askEach[A any](
+	ctx context.Context, all []member.Member, timeout time.Duration, ask func(context.Context, member.Member) (A, error),
+) ([]A, []error) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	responses := make([]A, len(all))
+	errs := make([]error, len(all))
+	var requests sync.WaitGroup
+	for i, m := range all {
+		requests.Go(func() { responses[i], errs[i] = ask(ctx, m) })
+	}
+	requests.Wait()
+	return responses, errs
 }
 
 // signedMessage carries new Certificates or a keyUpdate to a member. The signatures prove that the

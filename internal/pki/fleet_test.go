@@ -95,6 +95,10 @@ func emptyFleet(t *testing.T, now time.Time) *testFleet {
 func (f *testFleet) add(m member.Member, files Files) {
 	f.all = append(f.all, m)
 	f.hosts[m.PeerURLs[0]] = &Host{Files: files, Reload: func(context.Context) error { return f.serve(m.PeerURLs[0]) }, now: func() time.Time { return f.now }}
+	f.hosts[m.PeerURLs[0]].ClientPort = func() (presented, trusted []*x509.Certificate) {
+		c := f.certificates(m.PeerURLs[0])
+		return testkit.Value(parseCertificates(c.Client))(f.t), testkit.Value(parseCertificates(c.Clients))(f.t)
+	}
 	f.hosts[m.PeerURLs[0]].Uses = func() ([]listen.CertificateUse, time.Duration) {
 		if f.uses == nil {
 			return nil, maxClientGrace
@@ -220,10 +224,17 @@ func (f *testFleet) passes(a *CA, n int) {
 	}
 }
 
-// signClient issues a certificate for a user.
+// signClient issues a certificate for a user and a new key.
 func (f *testFleet) signClient(a *CA, user string, validity time.Duration) *adminclient.ClientCertificate {
 	f.t.Helper()
 	return testkit.Value(a.SignClient(newKey(f.t).Public(), user, validity))(f.t)
+}
+
+// reissueClient requests a certificate for the user and key of an earlier one.
+func (f *testFleet) reissueClient(a *CA, earlier *adminclient.ClientCertificate, validity time.Duration) *adminclient.ClientCertificate {
+	f.t.Helper()
+	cert := certIn(f.t, earlier.Certificate)
+	return testkit.Value(a.SignClient(cert.PublicKey, cert.Subject.CommonName, validity))(f.t)
 }
 
 // certificates returns what a member has on its disk.

@@ -3,6 +3,7 @@ package pki
 import (
 	"bytes"
 	"context"
+	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -41,6 +42,8 @@ type Host struct {
 	Reload func(ctx context.Context) error
 	// Uses is listen.Credentials.Uses of the client ports.
 	Uses func() (uses []listen.CertificateUse, observed time.Duration)
+	// ClientPort is listen.Credentials.Loaded of the client ports.
+	ClientPort func() (presented, trusted []*x509.Certificate)
 
 	now           func() time.Time // nil means time.Now
 	mu            sync.Mutex       // serializes replacements and guards the fields below

@@ -117,6 +117,8 @@ func (a *CA) writeIssued(stored, wanted map[string]issuedRecord) (hasChanged boo
 
 // removeExpired removes the records that had expired when the newest valid certificate was issued. The local clock
 // alone does not decide that, because one that is briefly ahead would erase every record.
+//
+// A revoked record stays forever, so that its key is never certified again.
 func (a *CA) removeExpired(all, valid map[string]issuedRecord) (err error) {
 	var lastIssued time.Time
 	for _, record := range valid {
@@ -125,7 +127,7 @@ func (a *CA) removeExpired(all, valid map[string]issuedRecord) (err error) {
 		}
 	}
 	for serial, record := range all {
-		if _, isValid := valid[serial]; !isValid && record.NotAfter.Before(lastIssued) {
+		if _, isValid := valid[serial]; !isValid && !record.Revoked && record.NotAfter.Before(lastIssued) {
 			err = errors.Join(err, a.files.Remove(filepath.Join(issuedDirectory, serial)))
 		}
 	}

@@ -80,10 +80,12 @@ func (r *Keyring) Renew(ctx context.Context, fleet Fleet) error {
 	return nil
 }
 
-// Routes registers the endpoints that other signers call on the peer port.
+// Routes registers the endpoints that other members call on the peer port.
 func (r *Keyring) Routes(mux *http.ServeMux) {
 	HandlePeer(mux, statusEndpoint, func(_ *http.Request, caller version) (any, error) { return r.status(caller) })
 	HandlePeer(mux, keysEndpoint, func(_ *http.Request, msg signedMessage) (any, error) { return r.receive(&msg) })
+	HandlePeer(mux, userCertificatesEndpoint, func(_ *http.Request, user string) (any, error) { return r.certificatesOf(user) })
+	HandlePeer(mux, revokeEndpoint, func(_ *http.Request, list Revoked) (any, error) { return struct{}{}, r.revoke(list) })
 }
 
 // keyringStatus is what a member reports about its keyring.

@@ -35,10 +35,6 @@ type keys struct {
 	// creation, which makes new CAs newer than lost ones, and increases with each rotation.
 	// revision counts other changes by operators, and signerChanges counts changes to signers.
 	generation, revision, signerChanges int64
-
-	// autoEnded is when the latest rotation stopped waiting for its clients, or zero if it was forced or had none. It is
-	// not part of the version.
-	autoEnded time.Time
 }
 
 // newKeys returns keys with the default policy and no CAs.
@@ -91,7 +87,6 @@ type keysText struct {
 	Generation    int64        `json:"generation,omitempty"`
 	Revision      int64        `json:"revision,omitempty"`
 	SignerChanges int64        `json:"appointments,omitempty"`
-	AutoEnded     time.Time    `json:"auto-ended,omitzero"`
 }
 
 // caText is the encoding of a caCert, with certificates in PEM. Unless the CA is external, either
@@ -134,7 +129,6 @@ func (text *keysText) keys(secret []byte) (k *keys, err error) {
 		generation:    text.Generation,
 		revision:      text.Revision,
 		signerChanges: text.SignerChanges,
-		autoEnded:     text.AutoEnded,
 	}
 	k.validity, err = time.ParseDuration(text.Validity)
 	if err != nil || k.validity <= 0 {
@@ -240,7 +234,6 @@ func (k *keys) publicText() *keysText {
 // nil.
 func (k *keys) text(secret []byte) (*keysText, error) {
 	text := k.publicText()
-	text.AutoEnded = k.autoEnded
 	for _, kind := range []struct {
 		from caList
 		to   []caText

@@ -68,7 +68,14 @@ func (f *Fleet) List(ctx context.Context, a *CA) ([]adminclient.Entry, error) {
 		return append(list, omission("only a signer lists client certificates; see kvctl cluster authority")), nil
 	}
 	clientEntries, err := a.clientEntries()
-	clientEntries = withUsage(clientEntries, f.usage(ctx, all, a.current()), a.now())
+	u := f.usage(ctx, all, a.current())
+	for _, port := range u.ports {
+		for _, problem := range port.Problems() {
+			list = append(list, adminclient.Entry{Of: port.Member, For: clients, Note: "the client port " + problem})
+		}
+	}
+	u.Uses = append(u.Uses, u.unrelated...)
+	clientEntries = withUsage(clientEntries, u, a.now())
 	return slices.Concat(list, a.current().parentEntries(a.now()), clientEntries), err
 }
 

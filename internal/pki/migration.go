@@ -3,6 +3,8 @@ package pki
 import (
 	"bytes"
 	"context"
+	"crypto/x509"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -20,6 +22,9 @@ const (
 	// PreviousCertFile holds this member's previous certificate and key. The member presents them
 	// until all members trust the new CA.
 	PreviousCertFile = "before.pem"
+	// PreviousClientFile names the certificate and key that the client port presented before the migration.
+	// The port presents them until the rotation ends, because its clients may trust only their CA.
+	PreviousClientFile = "before-client.json"
 	// JoinCertFile holds this member's certificate from the new CA, which it presents to joining
 	// hosts in the meantime.
 	JoinCertFile = "guests.crt"
@@ -32,6 +37,36 @@ const (
 type PreviousTrust struct {
 	Members, Clients []byte // the trusted external CAs in PEM, or nil
 	Plain            bool   // the members use plaintext
+}
+
+// PreviousClient is the content of PreviousClientFile. It has paths instead of a copy, because clients may take years
+// to move, and the operator keeps renewing the certificate meanwhile.
+type PreviousClient struct {
+	CertFile string `json:"cert-file"`
+	KeyFile  string `json:"key-file"`
+}
+
+// WritePreviousClient writes PreviousClientFile.
+func (h *Host) WritePreviousClient(p PreviousClient) error {
+	text, err := json.Marshal(p)
+	if err != nil {
+		return err
+	}
+	return h.Files.Write(filepath.Join(TLSDirectory, PreviousClientFile), text)
+}
+
+// PreviousClient reads PreviousClientFile. The error matches fs.ErrNotExist if there is none.
+func (h *Host) PreviousClient() (p PreviousClient, err error) {
+	text, err := h.Files.Read(filepath.Join(TLSDirectory, PreviousClientFile))
+	if err == nil {
+		err = json.Unmarshal(text, &p)
+	}
+	return p, err
+}
+
+// TrustsClientsOf reports whether the client port's trust bundle has all of the given CAs.
+func (c *Certificates) TrustsClientsOf(cas []*x509.Certificate) bool {
+	return !slices.ContainsFunc(cas, func(ca *x509.Certificate) bool { return !bytes.Contains(c.Clients, encodeCerts(ca)) })
 }
 
 // CreateForMigration creates the CAs for an existing cluster. The previous CAs remain trusted
@@ -58,8 +93,9 @@ func (k *keys) trustedBy(c *Certificates) bool {
 	return bytes.Contains(c.Members, encodeCerts(k.members.active().cert))
 }
 
-// FinishMigration removes PreviousCertFile and JoinCertFile once the first CA in this member's
-// trust bundle is the issuer of its new certificate. At that point all members trust that CA.
+// FinishMigration removes the files that make a port present its previous certificate, once the first CA in that
+// port's trust bundle is the issuer of its new certificate. For the peer port, all members then trust that CA. For
+// the client port, the operator has then ended the rotation.
 func (h *Host) FinishMigration() error {
 	c, err := h.Read()
 	if errors.Is(err, fs.ErrNotExist) {
@@ -68,24 +104,28 @@ func (h *Host) FinishMigration() error {
 	if err != nil {
 		return err
 	}
-	first, err := parseCertificate(c.Members)
-	if err != nil {
-		return err
+	remove := func(name string) error { return h.Files.Remove(filepath.Join(TLSDirectory, name)) }
+	if isFromFirstCA(c.Client, c.Clients) {
+		if err := remove(PreviousClientFile); err != nil {
+			return err
+		}
 	}
 	joinCert, err := h.Files.Read(filepath.Join(TLSDirectory, JoinCertFile))
 	if errors.Is(err, fs.ErrNotExist) {
 		joinCert, err = c.Peer, nil
 	}
-	if err != nil {
+	if err != nil || !isFromFirstCA(c.Peer, c.Members) || !isFromFirstCA(joinCert, c.Members) {
 		return err
 	}
-	for _, text := range [][]byte{c.Peer, joinCert} {
-		if cert, err := parseCertificate(text); err != nil || cert.CheckSignatureFrom(first) != nil {
-			return err
-		}
-	}
-	return errors.Join(h.Files.Remove(filepath.Join(TLSDirectory, PreviousCertFile)),
-		h.Files.Remove(filepath.Join(TLSDirectory, JoinCertFile)))
+	return errors.Join(remove(PreviousCertFile), remove(JoinCertFile))
+}
+
+// isFromFirstCA reports whether the first CA in a trust bundle has issued a certificate. It returns false for
+// invalid files, which the ports report when they load them.
+func isFromFirstCA(text, bundle []byte) bool {
+	cert, certErr := parseCertificate(text)
+	first, bundleErr := parseCertificate(bundle)
+	return certErr == nil && bundleErr == nil && cert.CheckSignatureFrom(first) == nil
 }
 
 // restartSlotTimeout is how long other hosts wait for a migrating member to restart.

@@ -106,7 +106,15 @@ const revocationPollInterval = 50 * time.Millisecond
 
 // AwaitRevocations waits until the given members have loaded a's revocation list. It returns those that have not
 // confirmed it by the time that ctx is done.
-func (f *Fleet) AwaitRevocations(ctx context.Context, a *CA, all []member.Member) (pending []member.Member) {
+func (f *Fleet) AwaitRevocations(ctx context.Context, a *CA, all []member.Member) (pending []member.Member, err error) {
+	list, err := a.revoked()
+	if err != nil {
+		return nil, err
+	}
+	return f.awaitRevoked(ctx, list, all), nil
+}
+
+func (f *Fleet) awaitRevoked(ctx context.Context, list Revoked, all []member.Member) (pending []member.Member) {
 	confirmed := make([]bool, len(all))
 	var polls sync.WaitGroup
 	for i, m := range all {
@@ -116,7 +124,7 @@ func (f *Fleet) AwaitRevocations(ctx context.Context, a *CA, all []member.Member
 				if err != nil {
 					return
 				}
-				if missing, err := a.missingRevocations(loaded); missing == "" {
+				if missing, err := list.missingIn(loaded); missing == "" {
 					confirmed[i] = err == nil
 					return
 				}
@@ -136,14 +144,21 @@ func (f *Fleet) AwaitRevocations(ctx context.Context, a *CA, all []member.Member
 // certificate.
 func (a *CA) missingRevocations(c *Certificates) (why string, err error) {
 	list, err := a.revoked()
-	if err != nil || len(list) == 0 {
+	if err != nil {
 		return "", err
+	}
+	return list.missingIn(c)
+}
+
+func (r Revoked) missingIn(c *Certificates) (why string, err error) {
+	if len(r) == 0 {
+		return "", nil
 	}
 	if c.Revoked == nil {
 		return "", errors.New("the member's kvd version does not reject revoked certificates; upgrade it")
 	}
 	known, err := parseRevoked(c.Revoked)
-	for serial := range list {
+	for serial := range r {
 		if _, has := known[serial]; !has {
 			return "a certificate was revoked", err
 		}
@@ -161,6 +176,10 @@ func (a *CA) learnRevoked(c *Certificates) error {
 	if err != nil {
 		return err
 	}
+	return a.revokeAll(list)
+}
+
+func (a *CA) revokeAll(list Revoked) error {
 	incoming := map[string]issuedRecord{}
 	for serial, notAfter := range list {
 		incoming[serial] = issuedRecord{NotAfter: notAfter, Revoked: true}

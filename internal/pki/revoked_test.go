@@ -3,6 +3,7 @@ package pki
 import (
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"kvd/internal/testkit"
@@ -60,4 +61,25 @@ func TestAllMembersListRevokedCertificateUntilItExpires(t *testing.T) {
 	f.signClient(a, "app", time.Hour)
 	testkit.Value(a.Revoke("app"))(t)
 	knows("the first have ended", map[string]int{one: 1, two: 1, away: 1})
+}
+
+func TestAnyMemberRevokesAUserThroughTheReachableSigners(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFleet(t)
+		f.restart()
+		f.wantSigners("at first", "one two three")
+		kept := certIn(t, f.signClient(f.caOf("one"), "other", time.Hour).Certificate)
+		unreplicated := certIn(t, f.signClient(f.caOf("two"), "app", time.Hour).Certificate)
+		fleet := Fleet{Self: 9, Remote: f} // This member has no keys.
+		f.cutOff("three")
+		testkit.Value(fleet.RevokeUser(t.Context(), nil, f.all, "app"))(t)
+		for _, name := range []string{"one", "two"} {
+			if list := testkit.Value(f.caOf(name).revoked())(t); !list.Has(unreplicated) || list.Has(kept) {
+				t.Errorf("%s has revoked %v", name, list)
+			}
+		}
+		f.cutOff("one", "two", "three")
+		_, err := fleet.RevokeUser(t.Context(), nil, f.all, "other")
+		wantError(t, err, "no member with the CA keys")
+	})
 }

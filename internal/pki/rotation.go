@@ -68,7 +68,6 @@ func (a *CA) Rotate() (started bool, err error) {
 		}
 		k.step = TrustNew
 		k.generation++
-		k.autoEnded = time.Time{}
 		for name, all := range k.byPurpose() {
 			next, err := newCACert(name, a.now(), *all)
 			if err == nil {
@@ -137,7 +136,7 @@ func (a *CA) advance(before *keys, waiting delay, survey func() usage, log *slog
 	}
 	var r adminclient.Rotation
 	awaitClients(&r, before, before.clients.active().id(), records, survey(), a.now())
-	clientsPending := len(r.Users)+len(r.RenewableKeys) > 0 || len(r.Clients) > 0 || len(r.Unknown) > 0
+	clientsPending := len(r.Users)+len(r.Keys) > 0 || len(r.Clients) > 0 || len(r.Unknown) > 0
 	inGracePeriod := !r.Until.IsZero()
 	needed := clientsPending || inGracePeriod || before.clients[0].external
 	if needed && len(before.members) == 1 {
@@ -149,8 +148,6 @@ func (a *CA) advance(before *keys, waiting delay, survey func() usage, log *slog
 		return a.dropOldCA(forMembers)
 	case len(unrevoked(records)) > 0:
 		return a.dropOldCA(forClients)
-	case len(before.members) == 1 && !before.plain: // The rotation has waited for clients.
-		return a.dropOldCA(forFormerClients)
 	}
 	return a.dropOldCA(entirely)
 }
@@ -191,8 +188,6 @@ const (
 	// trust bundle. That certificate grants no access to the cluster.
 	forClients
 	entirely // members no longer present the cross-signed certificate
-	// forFormerClients is like entirely, for a rotation that has waited until all certificates were revoked or had expired.
-	forFormerClients
 )
 
 // dropOldCA stops trusting the old CA.
@@ -208,9 +203,6 @@ func (a *CA) dropOldCA(extent dropExtent) error {
 			k.clients = k.clients.fromActive()[:1]
 			k.step = Idle
 			a.finishing = true
-		}
-		if extent == forClients || extent == forFormerClients {
-			k.autoEnded = a.now()
 		}
 		if extent >= entirely {
 			k.dropCrossSignature()
@@ -301,7 +293,7 @@ const maxClientGrace = time.Hour
 // awaitClients sets the fields that say which clients depend on the old CA. successor is the ID of
 // the new CA, or "" if that CA issues nothing yet.
 //
-// A client depends on the old CA until its user has a new certificate and it has stopped presenting the old
+// A client depends on the old CA until its key has a new certificate and it has stopped presenting the old
 // one. A client may be disconnected at any one moment, so both must have been true for a whole grace
 // period, which every member must have observed. If no valid certificate from the old CA is on record,
 // only a client that a member has seen can delay the rotation.
@@ -319,14 +311,11 @@ func awaitClients(r *adminclient.Rotation, k *keys, successor string, records ma
 			continue
 		}
 		renewed := newest.ofUser(c.User)
-		switch key := fmt.Sprintf("user %s, serial %s", c.User, c.serial); {
+		switch {
 		case renewed.Issuer != successor:
 			r.Users = append(r.Users, c.User)
-		case newest.replaces(c) || !k.clients.has(c.Issuer):
-		case c.serial.IsRenewable():
-			r.RenewableKeys = append(r.RenewableKeys, key)
-		default:
-			r.OrdinaryKeys = append(r.OrdinaryKeys, key)
+		case !newest.replaces(c) && k.clients.has(c.Issuer):
+			r.Keys = append(r.Keys, fmt.Sprintf("user %s, serial %s", c.User, c.serial))
 		}
 		lastNeeded(renewed.Issued)
 		lastNeeded(now.Add(-u.Observed))
@@ -344,7 +333,7 @@ func awaitClients(r *adminclient.Rotation, k *keys, successor string, records ma
 	}
 	r.Clients = slices.DeleteFunc(distinct(u.Uses), harmless)
 	connected := slices.ContainsFunc(r.Clients, func(c adminclient.Use) bool { return c.Idle == 0 })
-	if len(r.Users)+len(r.RenewableKeys) == 0 && len(r.Unknown) == 0 && !connected {
+	if len(r.Users)+len(r.Keys) == 0 && len(r.Unknown) == 0 && !connected {
 		r.Until = until
 	}
 }
@@ -367,16 +356,20 @@ func (a *CA) rotation(survey func() usage) (adminclient.Rotation, error) {
 	a.mu.Unlock()
 	r.CA = k.newestForMembers().id()
 	r.Created = k.created()
-	r.JustEnded = a.now().Sub(k.autoEnded).Abs() < time.Hour
-	if k.step != SignNew {
-		return r, nil
-	}
 	var u usage
 	if !r.MembersTrustOld { // Until then, a member that does not respond would only delay the response.
 		u = survey()
 	}
+	r.Ports = u.ports
+	if k.step != SignNew {
+		r.Unknown = u.unknown
+		return r, nil
+	}
 	records, err := a.unexpired()
 	awaitClients(&r, k, k.clients.active().id(), records, u, a.now())
+	if len(r.ExternalCAs) > 0 { // Any member may have clients of an external CA, which leave no record.
+		r.Unknown = u.unknown
+	}
 	return r, err
 }
 
@@ -401,8 +394,7 @@ func (a *CA) RotationStart() time.Time {
 	return k.created()
 }
 
-// Dependents returns the users and clients that a forced rotation would cut off: the rotation in
-// progress, or else a new one.
+// Dependents returns the users and clients that forcing the rotation in progress would cut off.
 func (f *Fleet) Dependents(ctx context.Context, a *CA, all []member.Member) (adminclient.Dependents, error) {
 	k := a.current()
 	u := f.usage(ctx, all, k)
@@ -419,6 +411,7 @@ func (f *Fleet) Dependents(ctx context.Context, a *CA, all []member.Member) (adm
 	var r adminclient.Rotation
 	awaitClients(&r, k, successor, records, u, a.now())
 	r.Unknown = u.unknown
+	r.Ports = u.ports
 	return r.Dependents, err
 }
 

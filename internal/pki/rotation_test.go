@@ -167,7 +167,7 @@ func TestRotationDoesNotCutOffClients(t *testing.T) {
 		t.Errorf("the rotation is at %+v, %v", r, err)
 	}
 	f.now = f.now.Add(time.Second)
-	fresh := f.signClient(a, "app", DefaultValidity)
+	fresh := f.reissueClient(a, app, DefaultValidity)
 	for range 3 {
 		testkit.Must(t, f.pass(a))
 	}
@@ -197,7 +197,7 @@ func newReissuedFleet(t *testing.T) (f *testFleet, a *CA, old *adminclient.Clien
 	f.rotate()
 	a = f.open()
 	f.now = f.now.Add(time.Second)
-	f.signClient(a, "app", DefaultValidity)
+	f.reissueClient(a, old, DefaultValidity)
 	f.now = f.now.Add(2 * maxClientGrace)
 	return f, a, old
 }
@@ -261,28 +261,6 @@ func TestOldTrustBundleWorksAfterRotationUnlessForced(t *testing.T) {
 	}
 }
 
-func TestAutomaticEndOfARotationIsReportedForAnHour(t *testing.T) {
-	for _, forced := range []bool{false, true} {
-		f, a, _ := newReissuedFleet(t)
-		if forced {
-			testkit.Must(t, a.ForceStep())
-		}
-		f.passes(a, 3)
-		restarted := f.open()
-		if r := testkit.Value(restarted.rotation(noClients))(t); r.Step != string(Idle) || r.JustEnded == forced {
-			t.Errorf("forced %v: %+v", forced, r)
-		}
-		older := *a.current()
-		if older.autoEnded = (time.Time{}); older.version() != a.current().version() {
-			t.Error("an older signer would compute another version of the keys")
-		}
-		f.now = f.now.Add(time.Hour)
-		if testkit.Value(restarted.rotation(noClients))(t).JustEnded {
-			t.Errorf("forced %v: the end is still reported", forced)
-		}
-	}
-}
-
 func TestTruncatedUsageReportKeepsUsesOfOldCA(t *testing.T) {
 	f, a, old := newReissuedFleet(t)
 	fresh := certIn(t, f.signClient(a, "busy", time.Hour).Certificate)
@@ -330,7 +308,7 @@ func TestListNamesOldCAExpiredUsesAndOmissions(t *testing.T) {
 type rotateCommand struct {
 	*testFleet
 	ca      *CA
-	app     *adminclient.ClientCertificate // the newest certificate of app, or nil if it is revoked
+	app     *adminclient.ClientCertificate // the newest certificate of app
 	lost    int                            // the number of the request whose response is lost, counted down
 	started int                            // how many rotations the commands have started
 	forced  int                            // how many steps they have forced
@@ -348,7 +326,10 @@ func newRotateCommand(t *testing.T) *rotateCommand {
 
 func (c *rotateCommand) reissue() {
 	c.now = c.now.Add(time.Second)
-	c.app = c.signClient(c.ca, "app", DefaultValidity)
+	if c.app == nil {
+		c.app = c.signClient(c.ca, "app", DefaultValidity)
+	}
+	c.app = c.reissueClient(c.ca, c.app, DefaultValidity)
 }
 
 func (c *rotateCommand) restartApp() {
@@ -375,7 +356,7 @@ func (c *rotateCommand) end() {
 }
 
 func (c *rotateCommand) appHasCertificate() bool {
-	return c.app != nil && c.ca.current().clients.issuerOf(certIn(c.t, c.app.Certificate)) != nil
+	return c.ca.current().clients.issuerOf(certIn(c.t, c.app.Certificate)) != nil
 }
 
 // serve stands in for package admin, which imports this package. The rotation advances after each request.
@@ -411,69 +392,64 @@ func (c *rotateCommand) serve(_, path string, request, response any) error {
 var errDeclined = errors.New("declined")
 
 // run runs the command, and calls meanwhile after the plan is shown. It checks what must hold for every run.
-func (c *rotateCommand) run(o adminclient.RotateOptions, yes bool, meanwhile func()) error {
+func (c *rotateCommand) run(finish, yes bool, meanwhile func()) error {
 	var shown adminclient.RotationPlan
 	c.started, c.forced = 0, 0
 	hadCertificate := c.appHasCertificate()
-	o.OnWait = func(string) {}
+	o := adminclient.RotateOptions{OnWait: func(string) {}}
 	o.Confirm = func(p adminclient.RotationPlan) error {
 		shown = p
-		if p.Ask && !yes {
+		if finish && p.State.InProgress() && !yes {
 			return errDeclined
 		}
 		meanwhile()
 		return nil
 	}
-	r, err := adminclient.Client{Call: c.serve}.Rotate(c.t.Context(), o)
-	wasWarned := shown.Ask && (slices.Contains(shown.CutOff.Users, "app") || len(shown.CutOff.Unknown) > 0)
+	command := adminclient.Client{Call: c.serve}.StartRotation
+	if finish {
+		command = adminclient.Client{Call: c.serve}.FinishRotation
+	}
+	r, err := command(c.t.Context(), o)
+	wasWarned := slices.Contains(shown.CutOff.Users, "app")
 	for fault, found := range map[string]bool{
 		"started a rotation instead of continuing one": c.started > 0 && shown.State.InProgress(),
-		"asked without --now":                          shown.Ask && !o.Force,
+		"started a rotation with --finish":             c.started > 0 && finish,
 		"misreported whether it made a key":            err == nil && r.Started != (c.started > 0),
-		"locked out a client without asking":           hadCertificate && !c.appHasCertificate() && !wasWarned,
-		"forced a step without --now":                  c.forced > 0 && !o.Force,
-		"did not end the rotation":                     err == nil && o.Force && c.ca.current().step != Idle,
+		"locked out a client without naming it":        hadCertificate && !c.appHasCertificate() && !wasWarned,
+		"forced a step without approval":               c.forced > 0 && (!finish || !shown.State.InProgress()),
+		"did not end the rotation":                     err == nil && finish && c.ca.current().step != Idle,
 		"changed something although it was rejected":   err != nil && !errors.Is(err, adminclient.ErrInterrupted) && c.started+c.forced > 0,
 	} {
 		if found {
-			c.t.Fatalf("the command %s: %+v, plan %+v, error %v", fault, o, shown, err)
+			c.t.Fatalf("the command %s: finish %t, plan %+v, error %v", fault, finish, shown, err)
 		}
 	}
 	return err
 }
 
-func TestRotateAsksAScriptOnlyBeforeALockout(t *testing.T) {
+func TestStartingAndFinishingARotationAreSafeToRepeat(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newRotateCommand(t)
-		script, forced := adminclient.RotateOptions{}, adminclient.RotateOptions{Force: true}
-		terminal := adminclient.RotateOptions{Force: true, Interactive: true}
+		const start, finish = false, true
 		nothing := func() {}
 		expect := func(what string, got, want error) {
 			t.Helper()
-			if !errors.Is(got, want) {
-				t.Fatalf("%s: got %v, want %v", what, got, want)
+			if !errors.Is(got, want) || !c.appHasCertificate() {
+				t.Fatalf("%s: got %v, want %v; the client has a certificate: %t", what, got, want, c.appHasCertificate())
 			}
 		}
-		expect("a start at a terminal", c.run(adminclient.RotateOptions{Interactive: true}, false, nothing), nil)
-		expect("a repeated start", c.run(script, false, nothing), nil)
-		expect("too early", c.run(forced, false, nothing), errDeclined)
+		expect("nothing to finish", c.run(finish, true, nothing), nil)
+		expect("a start", c.run(start, false, nothing), nil)
+		expect("a repeated start", c.run(start, false, nothing), nil)
+		expect("too early", c.run(finish, false, nothing), errDeclined)
 		c.reissue()
-		expect("before the restart, at a terminal", c.run(terminal, false, nothing), errDeclined)
-		expect("before the restart", c.run(forced, false, nothing), nil)
-		expect("too late", c.run(forced, false, nothing), errDeclined)
-		expect("an emergency", c.run(forced, true, nothing), nil)
-		expect("only void certificates", c.run(forced, false, nothing), nil)
-		c.reissue()
-		c.restartApp()
-		c.begin()
-		expect("it ends during the prompt", c.run(terminal, true, c.end), nil)
+		expect("the end", c.run(finish, true, nothing), nil)
+		expect("a repeated end", c.run(finish, true, nothing), nil)
+		expect("one begins meanwhile", c.run(finish, true, c.begin), procedure.ErrChanged)
+		expect("it ends during the prompt", c.run(finish, true, c.end), nil)
 		c.begin()
 		c.reissue()
-		expect("the next one begins during the prompt", c.run(terminal, true, func() { c.end(); c.begin() }), procedure.ErrChanged)
-		c.end()
-		testkit.Value(c.ca.Revoke("app"))(t)
-		c.app = nil
-		expect("only revoked certificates", c.run(terminal, false, nothing), nil)
+		expect("the next one begins during the prompt", c.run(finish, true, func() { c.end(); c.begin() }), procedure.ErrChanged)
 	})
 }
 
@@ -481,12 +457,11 @@ func TestRotateAsksAScriptOnlyBeforeALockout(t *testing.T) {
 func TestForcedRotationSucceedsOnlyOnceMembersHaveDroppedTheOldCA(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newRotateCommand(t)
+		testkit.Value(c.ca.Rotate())(t)
 		polls := 0
 		call := func(_, _ string, request, response any) error {
 			renewal := c.renewal(c.ca)
 			switch wanted, _ := request.(map[string]bool); {
-			case wanted["begin"]:
-				testkit.Value(c.ca.Rotate())(t)
 			case wanted["now"]:
 				testkit.Must(t, c.ca.ForceStep())
 			case c.ca.current().step != Idle || polls > 0:
@@ -498,8 +473,8 @@ func TestForcedRotationSucceedsOnlyOnceMembersHaveDroppedTheOldCA(t *testing.T) 
 			r := testkit.Value(c.ca.rotation(noClients))(t)
 			return json.Unmarshal(testkit.Value(json.Marshal(r))(t), response)
 		}
-		o := adminclient.RotateOptions{Force: true, Confirm: func(adminclient.RotationPlan) error { return nil }, OnWait: func(string) {}}
-		testkit.Value(adminclient.Client{Call: call}.Rotate(t.Context(), o))(t)
+		o := adminclient.RotateOptions{Confirm: func(adminclient.RotationPlan) error { return nil }, OnWait: func(string) {}, AnyClient: true}
+		testkit.Value(adminclient.Client{Call: call}.FinishRotation(t.Context(), o))(t)
 		if c.verify(c.app.Certificate, c.certificates(c.all[0].PeerURLs[0]).Clients) == nil {
 			t.Error("the member still trusts the old CA")
 		}
@@ -524,8 +499,8 @@ func TestRotateForcesNoStepOnAnOldObservation(t *testing.T) {
 		}
 		return json.Unmarshal([]byte(state), response)
 	}
-	o := adminclient.RotateOptions{Force: true, Confirm: func(adminclient.RotationPlan) error { return nil }, OnWait: func(string) {}}
-	if _, err := (adminclient.Client{Call: call}).Rotate(ctx, o); !errors.Is(err, adminclient.ErrInterrupted) {
+	o := adminclient.RotateOptions{Confirm: func(adminclient.RotationPlan) error { return nil }, OnWait: func(string) {}}
+	if _, err := (adminclient.Client{Call: call}).FinishRotation(ctx, o); !errors.Is(err, adminclient.ErrInterrupted) {
 		t.Error(err)
 	}
 }
@@ -540,18 +515,21 @@ func TestRotateDoesOnlyWhatItHasShown(t *testing.T) {
 		event := func() { events[random.IntN(len(events))]() }
 		const maxRequests = 12
 		for round := range 2 * maxRequests {
-			o := adminclient.RotateOptions{Force: round%2 == 0, Interactive: random.IntN(2) == 0}
+			finish := round%2 == 0
 			c.reissue()
 			c.restartApp()
+			if finish {
+				testkit.Value(c.ca.Rotate())(t)
+			}
 			c.lost = 1 + round/2
-			c.run(o, true, func() {})
+			c.run(finish, true, func() {})
 			c.lost = 0
 			for range 2 {
 				if !c.appHasCertificate() {
 					c.reissue()
 				}
 				c.restartApp()
-				c.run(o, random.IntN(3) > 0, event)
+				c.run(finish, random.IntN(3) > 0, event)
 			}
 			c.end()
 		}

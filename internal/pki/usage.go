@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"kvd/internal/pki/adminclient"
@@ -40,7 +39,13 @@ type usage struct {
 	// Observed is the period before now that Uses covers. It is short after a restart.
 	Observed time.Duration `json:"observed"`
 	Omitted  int           `json:"omitted,omitempty"` // the number of uses beyond maxReportedUses
-	unknown  []string      // one message for each member that has not reported
+	// Port is nil if no client port of the member uses TLS, and in the sum of several reports.
+	Port *portReport `json:"port,omitempty"`
+
+	// Only the sum of several reports has these fields.
+	unknown   []string                 // one message for each member that has not reported
+	ports     []adminclient.ClientPort // the ports that deviate from the CA's state
+	unrelated []adminclient.Use        // at ports that trust none of the built-in CAs, so that no rotation affects them
 }
 
 // uses returns the certificates that this member's clients have presented. It omits members'
@@ -67,6 +72,7 @@ func (h *Host) uses(activeCA []byte) (u usage) {
 // rotation can end: the most recent uses of valid certificates from an old CA.
 func (h *Host) report(activeCA []byte) usage {
 	u := h.uses(activeCA)
+	u.Port = h.reportPort()
 	now := h.clock()
 	rank := func(use adminclient.Use) int {
 		if use.OldCA && now.Before(use.NotAfter) {
@@ -132,20 +138,13 @@ func latest(all []adminclient.Use) []adminclient.Use {
 
 // usage asks all members concurrently which certificates their clients use.
 func (f *Fleet) usage(ctx context.Context, all []member.Member, k *keys) usage {
-	ctx, cancel := context.WithTimeout(ctx, usageTimeout)
-	defer cancel()
 	activeCA := k.clients.active().cert.SubjectKeyId
-	reports := make([]usage, len(all))
-	errs := make([]error, len(all))
-	var requests sync.WaitGroup
-	for i, m := range all {
+	reports, errs := askEach(ctx, all, usageTimeout, func(ctx context.Context, m member.Member) (usage, error) {
 		if m.ID == f.Self {
-			reports[i] = f.Host.report(activeCA)
-			continue
+			return f.Host.report(activeCA), nil
 		}
-		requests.Go(func() { reports[i], errs[i] = CallPeer[usage](ctx, f.Remote, m, usageEndpoint, activeCA) })
-	}
-	requests.Wait()
+		return CallPeer[usage](ctx, f.Remote, m, usageEndpoint, activeCA)
+	})
 	total := usage{Observed: maxClientGrace}
 	for i, m := range all {
 		name := cmp.Or(m.Name, m.ID.String())
@@ -156,7 +155,16 @@ func (f *Fleet) usage(ctx context.Context, all []member.Member, k *keys) usage {
 		case err != nil:
 			total.unknown = append(total.unknown, fmt.Sprintf("member %s did not report its clients: %v", name, err))
 		default:
-			total.Uses = append(total.Uses, reports[i].Uses...)
+			port := reports[i].Port
+			if deviation, found := port.compare(k, f.Host.clock()); found {
+				deviation.Member = name
+				total.ports = append(total.ports, deviation)
+			}
+			if port.ignores(k) {
+				total.unrelated = append(total.unrelated, reports[i].Uses...)
+			} else {
+				total.Uses = append(total.Uses, reports[i].Uses...)
+			}
 			total.Omitted += reports[i].Omitted
 			total.Observed = min(total.Observed, reports[i].Observed)
 		}

@@ -99,10 +99,6 @@ func TestRenewalIsRejectedWithItsReason(t *testing.T) {
 
 	deleted := issueInto(t, h, "deleted", "--renewable")
 	h.MustKvctl("user", "delete", "deleted")
-	deleted.wantFailure(`"deleted" does not exist`)
-	output, _ = h.Kvctl("doctor")
-	testkit.Contains(t, output, "user deleted expires in 364 days, but that user does not exist")
-	h.MustKvctl("cluster", "revoke", "deleted")
 	deleted.wantFailure("the key may be revoked")
 
 	app := issueInto(t, h, "app", "--renewable")
@@ -175,4 +171,34 @@ func TestRenewalWorksBesideEtcdAndThePreviousReleaseWithOnlyAParentCA(t *testing
 	}
 	app.setEndpoints(clientURLOf(previous))
 	testkit.Value(oracle.Kvctl(t).Run(t, "--context="+app.path, "--command-timeout=20s", "put", "key", "value"))(t)
+}
+
+func TestADeletedUsersCertificateStaysRevokedWhenTheNameReturns(t *testing.T) {
+	t.Parallel()
+	signer, other := oracle.NewHost(t, "one"), oracle.NewHost(t, "two")
+	token := regexp.MustCompile(`kvd1-\S+`).FindString(signer.CreateCluster())
+	signer.MustKvctl("cluster", "authority", "--signers=one")
+	other.JoinCluster(token)
+	app := issueInto(t, signer, "app", "--for=kvctl")
+	issue := func() string { return signer.MustKvctl("client-certificate", "app", "--role=root", "--dir="+app.path) }
+	cert, key := app.read("app.crt"), app.read("app.key")
+	if said := issue(); app.read("app.crt") != cert || strings.Contains(said, "Restart") {
+		t.Errorf("a repetition has replaced the certificate:\n%s", said)
+	}
+	stolen := filepath.Join(t.TempDir(), "stolen")
+	testkit.Must(t, os.CopyFS(stolen, os.DirFS(app.path)))
+	put := func(dir, timeout string) (string, error) {
+		return oracle.Kvctl(t).Run(t, "--context="+dir, "--dial-timeout="+timeout, "--command-timeout="+timeout, "put", "key", "value")
+	}
+	testkit.Value(put(stolen, "20s"))(t)
+
+	other.MustKvctl("user", "delete", "app")
+	if said := issue(); app.read("app.key") == key {
+		t.Errorf("the revoked key is certified again:\n%s", said)
+	}
+	testkit.Value(put(app.path, "20s"))(t)
+	testkit.Eventually(t, "the old certificate is rejected", func() bool {
+		said, err := put(stolen, "2s")
+		return err != nil && strings.Contains(said, "certificate")
+	})
 }

@@ -11,6 +11,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -204,7 +205,7 @@ func TestPlaintextClusterAdoptsTheCAWhileServing(t *testing.T) {
 		return exportedTLSConfig(t, files)
 	}())
 	p.waitWrites()
-	if said := hosts[0].MustKvctl("cluster", "rotate", "--now"); !strings.Contains(said, "The old CA is no longer trusted") {
+	if said := hosts[0].MustKvctl("cluster", "rotate", "--finish", "--yes"); !strings.Contains(said, "The old CA is no longer trusted") {
 		t.Errorf("it says\n%s", said)
 	}
 	p.waitWrites()
@@ -234,7 +235,7 @@ func sharedCertificate(t *testing.T) (lines []string, files *tls.Config) {
 }
 
 // The members start with one shared certificate. Afterward, that certificate no longer grants peer access,
-// and clients are accepted as before.
+// and clients are accepted as before until the rotation ends.
 func TestClusterWithManualCertificatesAdoptsTheCAWhileServing(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	lines, files := sharedCertificate(t)
@@ -255,5 +256,61 @@ func TestClusterWithManualCertificatesAdoptsTheCAWhileServing(t *testing.T) {
 		return nil
 	}); err != nil {
 		t.Error(err)
+	}
+	checkClientsMigrate(t, hosts, files)
+}
+
+// checkClientsMigrate ends the rotation of a migrated cluster whose clients have the files in old.
+func checkClientsMigrate(t *testing.T, hosts []*managed, old *tls.Config) {
+	t.Helper()
+	dir := t.TempDir()
+	issue := func() *tls.Config {
+		if said := hosts[0].MustKvctl("client-certificate", "root", "--dir="+dir); strings.Contains(said, "Warning") {
+			t.Errorf("client-certificate says\n%s", said)
+		}
+		return exportedTLSConfig(t, dir)
+	}
+	expect := func(what string, at []*managed, files *tls.Config, want bool) {
+		t.Helper()
+		client := &http.Client{Transport: &http.Transport{TLSClientConfig: files, DisableKeepAlives: true}}
+		for _, h := range at {
+			response, err := client.Get("https://127.0.0.1:" + h.ClientPort + "/version")
+			if err == nil {
+				response.Body.Close()
+			}
+			if (err == nil) != want {
+				t.Errorf("%s at %s: %v", what, h.Name, err)
+			}
+		}
+	}
+	during := issue()
+	oldCertificate := during.Clone()
+	oldCertificate.Certificates = old.Certificates
+	oldCertificate.GetClientCertificate = old.GetClientCertificate
+	joined := newManaged(t, "four")
+	joined.JoinCluster(token.FindString(hosts[0].MustKvctl("cluster", "invite")))
+	all := append(slices.Clone(hosts), joined)
+	expect("the old files", hosts, old, true)
+	expect("the old certificate with the new ca.crt", all, oldCertificate, true)
+	expect("the new files", all, during, true)
+
+	testkit.Contains(t, hosts[0].MustKvctl("cluster", "rotate", "--finish", "--yes"), "The old CA is no longer trusted.")
+	expect("the old certificate after the end", all, oldCertificate, false)
+	expect("the new files after the end", all, during, true)
+	expect("files without the old CA", all, issue(), true)
+}
+
+func TestClientPortsThatKeepTheirOwnCAAreReported(t *testing.T) {
+	t.Parallel()
+	lines, _ := sharedCertificate(t)
+	hosts := newManualCluster(t, "https", append(lines, `client-cert-allowed-hostname = "127.0.0.1"`)...)
+	adopt(t, hosts)
+	said, err := hosts[0].Kvctl("cluster", "rotate", "--finish", "--yes")
+	if err == nil || strings.Contains(said, "no longer trusted") || !strings.Contains(said, "member three accepts certificates from") {
+		t.Errorf("%v: %s", err, said)
+	}
+	said, err = hosts[0].Kvctl("client-certificate", "app", "--dir="+t.TempDir())
+	if err == nil || !strings.Contains(said, "no member would accept the certificate") {
+		t.Errorf("%v: %s", err, said)
 	}
 }

@@ -1,6 +1,8 @@
 package robust
 
 import (
+	"os"
+	"os/exec"
 	"strings"
 	"testing"
 
@@ -48,7 +50,8 @@ func TestAHostThatMissedARotationJoinsAgain(t *testing.T) {
 			members := one.MustKvctl("member", "list")
 			moveLeader(hosts, one)
 			away.Kill()
-			one.MustKvctl("cluster", "rotate", "--now")
+			one.interruptRotation()
+			one.MustKvctl("cluster", "rotate", "--finish", "--yes")
 			one.MustKvctl("put", "greeting", "hello")
 			away.Launch()
 			away.awaitSocket()
@@ -65,6 +68,19 @@ func TestAHostThatMissedARotationJoinsAgain(t *testing.T) {
 			}
 		})
 	}
+}
+
+// interruptRotation starts a rotation, and ends the command while it waits for a member that is down.
+func (h *managed) interruptRotation() {
+	h.t.Helper()
+	cmd := exec.Command(oracle.Kvctl(h.t).Path, "--endpoints=unix://"+h.Socket(), "--command-timeout=50s", "cluster", "rotate")
+	cmd.Env = oracle.Environment()
+	testkit.Must(h.t, cmd.Start())
+	defer cmd.Wait()
+	defer cmd.Process.Signal(os.Interrupt)
+	testkit.Eventually(h.t, "the rotation starts", func() bool {
+		return strings.Contains(h.MustKvctl("cluster", "rotate", "--status"), "A CA rotation is in progress")
+	})
 }
 
 func TestTheCAKeysMoveWithASingleMember(t *testing.T) {

@@ -136,7 +136,7 @@ func TestNoRequestFailsDuringRenewalAndCARotation(t *testing.T) {
 	p.finish()
 	p = startApplications(t, hosts, renewed)
 	follow(" 1 1")
-	if said, err := holder.Kvctl("cluster", "rotate", "--now"); err == nil || !strings.Contains(said, "starts a NEW rotation") {
+	if said, err := holder.Kvctl("cluster", "rotate", "--finish", "--yes"); err != nil || !strings.Contains(said, "Nothing was changed") {
 		t.Errorf("ending a finished rotation: %v: %s", err, said)
 	}
 	if steps < 3 {

@@ -160,7 +160,7 @@ func (s *site) replaceAuthority() {
 	s.follow("Lost CA keys")
 	one.run("kvctl client-certificate new --role=root --dir=new")
 	one.waitFor(readAs("old", "new"), "kept")
-	one.runOnTerminal("kvctl cluster rotate --now")
+	one.runOnTerminal("kvctl cluster rotate --finish")
 	one.waitFor(readAs("new", "new"), "kept")
 	one.waitFor(readAs("old", "new")+" || echo rejected", "rejected")
 	one.waitFor(readAs("new", "old"), "certificate signed by unknown authority")

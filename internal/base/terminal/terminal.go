@@ -11,7 +11,6 @@ import (
 	"unicode"
 	"unicode/utf8"
 
-	"golang.org/x/sys/unix"
 	"golang.org/x/term"
 )
 
@@ -21,38 +20,6 @@ const defaultWidth = 80
 func IsTerminal(stream any) bool {
 	f, ok := stream.(*os.File)
 	return ok && term.IsTerminal(int(f.Fd()))
-}
-
-// Peek returns a reader of the next bytes of a file, pipe or socket, which stay available to other processes. It ends
-// after its first Read. A stream that is not an *os.File is returned as it is.
-func Peek(stream io.Reader) io.Reader {
-	if f, ok := stream.(*os.File); ok {
-		return peeker{f}
-	}
-	return stream
-}
-
-type peeker struct{ file *os.File }
-
-func (p peeker) Read(b []byte) (int, error) {
-	if offset, err := p.file.Seek(0, io.SeekCurrent); err == nil {
-		n, err := p.file.ReadAt(b, offset)
-		return n, cmp.Or(err, io.EOF)
-	}
-	fd := int(p.file.Fd())
-	_, _ = unix.Poll([]unix.PollFd{{Fd: int32(fd), Events: unix.POLLIN}}, -1) // The calls below do not wait if fd is nonblocking.
-	if n, _, err := unix.Recvfrom(fd, b, unix.MSG_PEEK); err == nil {
-		return n, io.EOF
-	}
-	r, w, err := os.Pipe()
-	if err != nil {
-		return 0, err
-	}
-	defer r.Close()
-	_, err = unix.Tee(fd, int(w.Fd()), len(b), 0)
-	w.Close()
-	n, readErr := r.Read(b)
-	return n, cmp.Or(err, readErr, io.EOF)
 }
 
 // Width returns the number of columns of a terminal, or 80 if it is unknown.

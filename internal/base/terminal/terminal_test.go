@@ -3,13 +3,8 @@ package terminal
 import (
 	"bytes"
 	"fmt"
-	"io"
-	"os"
 	"slices"
-	"syscall"
 	"testing"
-
-	"kvd/internal/testkit"
 )
 
 func TestControlCharactersAreEscapedOnATerminal(t *testing.T) {
@@ -58,28 +53,5 @@ func TestFitToScreenTruncatesText(t *testing.T) {
 	}
 	if got := FitToScreen(text, 80, 0); got != text {
 		t.Errorf("%q", got)
-	}
-}
-
-func TestPeekLeavesTheInputUnread(t *testing.T) {
-	pipe, pipeWriter, err := os.Pipe()
-	testkit.Must(t, err)
-	pair := testkit.Value(syscall.Socketpair(syscall.AF_UNIX, syscall.SOCK_STREAM, 0))(t)
-	file := testkit.Value(os.CreateTemp(t.TempDir(), ""))(t)
-	for name, c := range map[string]struct{ in, out *os.File }{
-		"pipe":   {pipe, pipeWriter},
-		"socket": {os.NewFile(uintptr(pair[0]), ""), os.NewFile(uintptr(pair[1]), "")},
-		"file":   {testkit.Value(os.Open(file.Name()))(t), file},
-	} {
-		testkit.Value(c.out.WriteString("read\nrest\n"))(t)
-		c.out.Close()
-		testkit.Value(io.ReadFull(c.in, make([]byte, len("read\n"))))(t)
-		var got []string
-		for _, r := range []io.Reader{Peek(c.in), c.in, Peek(c.in)} {
-			got = append(got, string(testkit.Value(io.ReadAll(r))(t)))
-		}
-		if c.in.Close(); !slices.Equal(got, []string{"rest\n", "rest\n", ""}) {
-			t.Errorf("%s: %q", name, got)
-		}
 	}
 }

@@ -1,7 +1,10 @@
 package provision
 
 import (
+	"cmp"
 	"context"
+	"crypto/x509"
+	"encoding/pem"
 	"errors"
 	"fmt"
 	"net/url"
@@ -26,8 +29,8 @@ const (
 
 // migration moves the local member of an existing cluster to certificates from the built-in CA,
 // while the cluster keeps serving. "kvd cluster create" creates the CA on the first host, and "kvd
-// cluster join" then runs on each other host. Neither the addresses nor client authentication
-// change.
+// cluster join" then runs on each other host. The addresses do not change, and existing clients
+// keep working until the operator ends the rotation.
 type migration struct {
 	setup
 	managed   bool     // the member already has certificates from a built-in CA, which was lost
@@ -35,6 +38,12 @@ type migration struct {
 	plaintext bool     // peer connections do not use TLS
 	urls      []string // this member's peer URLs, changed to https
 	hosts     []string // the hosts that this member's certificates must name
+
+	settings []config.Setting // the planned settings, without those that clientCAs adds
+	// clientCAs are the CAs that the client ports trust, if those ports migrate from the operator's own mutual TLS.
+	clientCAs []*x509.Certificate
+	// clientObstacle says why the client ports keep the operator's own TLS settings, if they do.
+	clientObstacle string
 }
 
 // withTLS returns the URLs with http replaced by https.
@@ -70,22 +79,77 @@ func newMigration(s setup) (*migration, []error) {
 		{Name: "peer-trusted-ca-file", Value: file(pki.MembersCAFile)},
 		{Name: "peer-client-cert-auth", Value: "true"},
 	}
-	if c.ClientTLS.CertFile == "" && !c.ClientTLS.Auto { // If clients already use TLS, their settings stay as they are.
+	switch {
+	case c.ClientTLS.CertFile == "" && !c.ClientTLS.Auto:
 		plain := config.URLStrings(c.Listen.Client)
 		settings = append(settings,
 			config.Setting{Name: "listen-client-urls", Value: strings.Join(append(withTLS(c.Listen.Client), plain...), ",")},
 			config.Setting{Name: "advertise-client-urls", Value: strings.Join(config.URLStrings(c.Advertise.Client), ",")},
-			config.Setting{Name: "cert-file", Value: file(pki.ClientFile)},
-			config.Setting{Name: "key-file", Value: file(pki.KeyFile)},
-			config.Setting{Name: "trusted-ca-file", Value: file(pki.ClientsCAFile)},
 			config.Setting{Name: "client-cert-auth", Value: "true"})
+		settings = append(settings, m.clientFileSettings()...)
+	case !m.managed:
+		m.clientCAs, m.clientObstacle = migratableClientCAs(c.ClientTLS)
 	}
 	for _, moved := range move {
 		if !slices.ContainsFunc(settings, func(other config.Setting) bool { return other.Name == moved.Name }) {
 			settings = append(settings, moved)
 		}
 	}
-	return m, append(s.config.plan(settings, config.Overwrite), m.conflicts()...)
+	m.settings = settings
+	return m, append(m.plan(), m.conflicts()...)
+}
+
+func (m *migration) plan() []error {
+	if m.clientCAs == nil {
+		return m.config.plan(m.settings, config.Overwrite)
+	}
+	return m.config.plan(slices.Concat(m.settings, m.clientFileSettings()), config.Overwrite)
+}
+
+func (m *migration) clientFileSettings() []config.Setting {
+	return []config.Setting{
+		{Name: "cert-file", Value: m.data.tlsPath(pki.ClientFile)},
+		{Name: "key-file", Value: m.data.tlsPath(pki.KeyFile)},
+		{Name: "trusted-ca-file", Value: m.data.tlsPath(pki.ClientsCAFile)},
+	}
+}
+
+// migratableClientCAs returns the CAs that the client ports trust, or else why those ports cannot migrate. Every
+// member will accept the certificates of these CAs as users, including hosts that join later and have none of this
+// host's restrictions.
+func migratableClientCAs(c config.Certificates) (cas []*x509.Certificate, obstacle string) {
+	switch {
+	case c.CertFile == "" || c.TrustedCAFile == "" || !c.ClientCertAuth:
+		return nil, "cert-file, trusted-ca-file and client-cert-auth are not all set"
+	case c.CRLFile != "" || len(c.AllowedHostnames) > 0 || c.ClientCertFile != "":
+		return nil, "client-crl-file, client-cert-allowed-hostname or client-cert-file is set"
+	}
+	_, pairErr := pemfile.ReadKeyPair(c.CertFile, c.KeyFile)
+	cas, err := pemfile.ReadCertificates(c.TrustedCAFile)
+	if err := cmp.Or(pairErr, err); err != nil {
+		return nil, "this command cannot read the files (" + err.Error() + ")"
+	}
+	return cas, ""
+}
+
+// migrateClientPorts records the certificate that the client ports keep presenting. If the cluster does not trust
+// their CAs, it leaves their settings alone, because the new ones would cut off their clients.
+func (m *migration) migrateClientPorts(signed *pki.Certificates) error {
+	if !signed.TrustsClientsOf(m.clientCAs) {
+		m.clientCAs = nil
+		m.clientObstacle = "the first host has not migrated all CAs in this host's trusted-ca-file"
+		if err := errors.Join(m.plan()...); err != nil {
+			return err
+		}
+	}
+	if m.clientObstacle != "" {
+		m.Printf("The client port keeps its own TLS settings, because %s.\n"+
+			`See "Migrate the client ports manually" in docs/guides/built-in-ca.md.`, m.clientObstacle)
+	}
+	if m.clientCAs == nil {
+		return nil
+	}
+	return m.data.host().WritePreviousClient(pki.PreviousClient{CertFile: m.config.ClientTLS.CertFile, KeyFile: m.config.ClientTLS.KeyFile})
 }
 
 // conflicts returns an error for each peer TLS setting that prevents the migration.
@@ -134,6 +198,9 @@ func (m *migration) show(remaining steps) (asks bool) {
 // previousTrust returns the CAs that members and clients trust before the migration.
 func (m *migration) previousTrust() (pki.PreviousTrust, error) {
 	b := pki.PreviousTrust{Plain: m.plaintext}
+	for _, ca := range m.clientCAs {
+		b.Clients = append(b.Clients, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: ca.Raw})...)
+	}
 	if m.plaintext {
 		return b, nil
 	}
@@ -172,6 +239,9 @@ func (m *migration) install(signed *pki.Certificates) error {
 		return err
 	}
 	if err := m.data.host().Write(signed); err != nil {
+		return err
+	}
+	if err := m.migrateClientPorts(signed); err != nil {
 		return err
 	}
 	return m.config.commit(replacedComment)

@@ -98,7 +98,7 @@ func (m *migration) create(ctx context.Context) error {
 		return err
 	}
 	m.reportIfSetUp(remaining)
-	clients := "Clients are not affected."
+	clients := "Clients are not affected. After the last host,\n" + `"kvctl cluster rotate --status" shows the remaining steps.`
 	if m.options.NewCA {
 		clients = `Give every client the new ca.crt at once; see "Lost CA keys" in the disaster recovery guide.`
 	}

@@ -112,10 +112,13 @@ func (s *Server) revoke(r *http.Request, ca *pki.CA) (any, error) {
 	ctx, cancel := context.WithTimeout(r.Context(), min(wait, surveyTimeout))
 	defer cancel()
 	fleet := s.Fleet()
-	pending := namesOf(fleet.AwaitRevocations(ctx, ca, s.Cluster.Known().Members()))
+	pending, err := fleet.AwaitRevocations(ctx, ca, s.Cluster.Known().Members())
+	if err != nil {
+		return nil, err
+	}
 	var response []adminclient.Revocation
 	for _, e := range found {
-		response = append(response, adminclient.Revocation{Entry: e, Pending: pending})
+		response = append(response, adminclient.Revocation{Entry: e, Pending: namesOf(pending)})
 	}
 	return response, nil
 }
@@ -190,6 +193,10 @@ func (s *Server) signClient(r *http.Request, ca *pki.CA) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+	ports, err := s.checkClientPorts(r.Context(), ca)
+	if err != nil {
+		return nil, err
+	}
 	sign := ca.SignClient
 	if body.Renewable {
 		sign = ca.SignRenewableClient
@@ -200,7 +207,24 @@ func (s *Server) signClient(r *http.Request, ca *pki.CA) (any, error) {
 	}
 	s.Logger.Info("issued a client certificate",
 		"user", body.User, "not-after", signed.NotAfter, "renewable", body.Renewable, "by", listen.UserOf(r))
+	signed.Ports = ports
 	return signed, nil
+}
+
+// checkClientPorts returns the client ports that deviate from the CA's state, or an error if every member would
+// reject a new certificate.
+func (s *Server) checkClientPorts(ctx context.Context, ca *pki.CA) ([]adminclient.ClientPort, error) {
+	ctx, cancel := context.WithTimeout(ctx, surveyTimeout)
+	defer cancel()
+	fleet := s.Fleet()
+	all := s.Cluster.Known().Members()
+	ports := fleet.ClientPorts(ctx, ca, all)
+	mayAccept := func(p adminclient.ClientPort) bool { return !p.RejectsIssued }
+	if len(ports) == len(all) && !slices.ContainsFunc(ports, mayAccept) {
+		return nil, errors.New("no member would accept the certificate, because their trusted-ca-file lacks the built-in CA; " +
+			adminclient.PortRemedy)
+	}
+	return ports, nil
 }
 
 // signMember issues certificates for a member that receives them as files, such as an etcd member.

@@ -84,18 +84,22 @@ func (d OutputDir) key(name, of string) (*unsavedKey, []byte, error) {
 	if err != nil {
 		return nil, nil, err
 	}
+	request, err := requestForPEM(d.Path(name), text, of)
+	return &unsavedKey{dir: d, name: name}, request, err
+}
+
+// requestForPEM returns a certificate signing request for the key that was read from path.
+func requestForPEM(path string, text []byte, of string) ([]byte, error) {
 	block, _ := pem.Decode(text)
 	if block == nil {
-		return nil, nil, fmt.Errorf("%s is not a PEM-encoded key; move it away or choose another directory", d.Path(name))
+		return nil, fmt.Errorf("%s is not a PEM-encoded key; move it away or choose another directory", path)
 	}
 	parsed, err := x509.ParsePKCS8PrivateKey(block.Bytes)
 	signer, ok := parsed.(crypto.Signer)
 	if err != nil || !ok {
-		return nil, nil, fmt.Errorf("%s is not a usable private key (%w); move it away or choose another directory",
-			d.Path(name), err)
+		return nil, fmt.Errorf("%s is not a usable private key (%w); move it away or choose another directory", path, err)
 	}
-	request, err := requestFor(signer, of)
-	return &unsavedKey{dir: d, name: name}, request, err
+	return requestFor(signer, of)
 }
 
 // newClientKey generates a private key in PEM, and a certificate signing request for it.

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/internal/pki/clientcert"
 	"kvd/internal/testkit"
 )
 
@@ -46,11 +47,39 @@ func TestRenewalKeepsAKeyInUTF16(t *testing.T) {
 	}
 }
 
-func TestAnyListedClientCausesAQuestionOnlyAtATerminal(t *testing.T) {
-	f := rotationFacts{state: Rotation{Step: "replacing"}, cutOff: Dependents{Clients: []Use{{User: "job", Idle: time.Second}}}}
-	for _, interactive := range []bool{false, true} {
-		if asks := (RotateOptions{Force: true, Interactive: interactive}).decide(f).Ask; asks != interactive {
-			t.Errorf("interactive %t: asks %t", interactive, asks)
+func TestANewClientVoidsOnlyAnApprovalFromThePrompt(t *testing.T) {
+	shown := RotationPlan{State: Rotation{Step: "replacing"}}
+	current := RotationPlan{State: shown.State, CutOff: Dependents{Clients: []Use{{User: "job"}}}}
+	for _, yes := range []bool{false, true} {
+		if covers := (RotateOptions{AnyClient: yes}).covers(shown, current); covers != yes {
+			t.Errorf("--yes %t: covers %t", yes, covers)
+		}
+	}
+}
+
+func TestKeyIsKeptUnlessItIsRevoked(t *testing.T) {
+	programs := t.TempDir()
+	testkit.Must(t, os.WriteFile(programs+"/systemd-creds", []byte("#!/bin/sh\nexec cat\n"), 0o700))
+	t.Setenv("PATH", programs+":"+os.Getenv("PATH"))
+	var rejections int
+	c := Client{Call: func(string, string, any, any) error {
+		if rejections--; rejections >= 0 {
+			return clientcert.ErrKeyRevoked
+		}
+		return nil
+	}}
+	dir := OutputDir(t.TempDir())
+	for _, issue := range []func() (*ClientFiles, error){
+		func() (*ClientFiles, error) { return c.IssueClient(dir, "ann", time.Hour, false) },
+		func() (*ClientFiles, error) { return c.IssueSealedClient(dir, "bob", time.Hour) },
+	} {
+		first := testkit.Read(t, testkit.Value(issue())(t).Key)
+		for _, n := range []int{0, 1} {
+			rejections = n
+			files := testkit.Value(issue())(t)
+			if isNew := testkit.Read(t, files.Key) != first; isNew != (n > 0) || files.KeyReplaced != isNew {
+				t.Errorf("after %d rejections, the key is new: %t; %+v", n, isNew, files)
+			}
 		}
 	}
 }

@@ -2,13 +2,17 @@ package adminclient
 
 import (
 	"bytes"
+	"crypto/x509"
+	"encoding/pem"
 	"errors"
 	"fmt"
 	"net/http"
 	"os/exec"
+	"slices"
 	"strings"
 	"time"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/pemfile"
 	"kvd/internal/pki/clientcert"
 )
@@ -17,8 +21,10 @@ import (
 type ClientFiles struct {
 	Cert, Key, CA string
 	NotAfter      time.Time
-	Renewed       bool // the certificate has replaced a file
-	KeyWasRevoked bool // another certificate for the same key is revoked
+	Renewed       bool // an existing certificate or trust bundle has changed
+	Unchanged     bool // the files were up to date
+	KeyReplaced   bool // the previous key was revoked
+	Ports         []ClientPort
 }
 
 // ClientCertificate holds what a client needs in addition to its private key, in PEM.
@@ -26,8 +32,8 @@ type ClientCertificate struct {
 	Certificate []byte    `json:"certificate"`
 	Clients     []byte    `json:"authorities"` // the client's trust bundle
 	NotAfter    time.Time `json:"ends"`
-	// KeyWasRevoked means that another certificate for the same key is revoked.
-	KeyWasRevoked bool `json:"key-was-revoked,omitempty"`
+	// Ports are the client ports at which these files may not work.
+	Ports []ClientPort `json:"ports,omitempty"`
 }
 
 func (c Client) signClient(csr []byte, user string, validity time.Duration, renewable bool) (issued ClientCertificate, err error) {
@@ -43,73 +49,112 @@ func (d OutputDir) HasRenewable(user string) bool {
 }
 
 // IssueClient obtains a client certificate and writes USER.crt, USER.key and ca.crt. If USER.key exists, the
-// certificate is issued for that key.
+// certificate is issued for that key, unless the key is revoked. Files that are up to date are not written.
 func (c Client) IssueClient(out OutputDir, user string, validity time.Duration, renewable bool) (*ClientFiles, error) {
 	key, csr, err := out.key(user+".key", user)
 	if err != nil {
 		return nil, fileError(err)
 	}
-	renewed := out.has(user + ".crt")
 	// The signer checks this too, but a stored record whose serial number is entirely random does not identify its key.
-	if isReused := key.text == nil; isReused && renewed && renewable && !out.HasRenewable(user) {
+	if isReused := key.text == nil; isReused && out.has(user+".crt") && renewable && !out.HasRenewable(user) {
 		return nil, clientcert.ErrMixedKinds
 	}
-	issued, err := c.signClient(csr, user, validity, renewable)
+	sign := func(csr []byte) (ClientCertificate, error) { return c.signClient(csr, user, validity, renewable) }
+	return key.certify(user, csr, sign, func() ([]byte, []byte, error) { return newClientKey(user) })
+}
+
+// certify obtains a certificate for the key, or for one from newKey if the key is revoked, and writes the files.
+func (k *unsavedKey) certify(
+	user string, csr []byte, sign func(csr []byte) (ClientCertificate, error), newKey func() (text, csr []byte, err error),
+) (*ClientFiles, error) {
+	out := k.dir
+	files := &ClientFiles{Cert: out.Path(user + ".crt"), Key: out.Path(k.name), CA: out.Path("ca.crt")}
+	issued, err := sign(csr)
+	if errors.Is(err, clientcert.ErrKeyRevoked) {
+		files.KeyReplaced = true
+		k.text, csr, err = newKey()
+		if err == nil {
+			issued, err = sign(csr)
+		}
+	}
 	if err != nil {
 		return nil, err
 	}
-	err = errors.Join(key.save(), out.write("ca.crt", issued.Clients), out.write(user+".crt", issued.Certificate))
-	if err != nil {
+	files.NotAfter = issued.NotAfter
+	files.Ports = issued.Ports
+	files.Unchanged = k.text == nil && holds(files.Cert, issued.Certificate) && holds(files.CA, issued.Clients)
+	if files.Unchanged {
+		return files, nil
+	}
+	files.Renewed = out.has(user + ".crt")
+	if err := k.save(); err != nil {
 		return nil, fileError(err)
 	}
-	return &ClientFiles{
-		Cert:          out.Path(user + ".crt"),
-		Key:           out.Path(user + ".key"),
-		CA:            out.Path("ca.crt"),
-		NotAfter:      issued.NotAfter,
-		Renewed:       renewed,
-		KeyWasRevoked: issued.KeyWasRevoked,
-	}, nil
+	return files, fileError(errors.Join(out.write("ca.crt", issued.Clients), out.write(user+".crt", issued.Certificate)))
+}
+
+// holds reports whether a file has the certificates in a PEM text. Their signatures may differ.
+func holds(path string, text []byte) bool {
+	present, err := pemfile.ReadCertificates(path)
+	return err == nil && slices.EqualFunc(present, pemfile.Blocks(text), func(cert *x509.Certificate, block *pem.Block) bool {
+		wanted, err := x509.ParseCertificate(block.Bytes)
+		return err == nil && bytes.Equal(cert.RawTBSCertificate, wanted.RawTBSCertificate)
+	})
 }
 
 // ErrEncrypt means that systemd-creds failed to encrypt a private key.
 var ErrEncrypt = errors.New("systemd-creds encrypt")
 
-// IssueSealedClient is like IssueClient, but always generates a new key and writes it to USER.key.cred, as a
-// credential that only systemd on this host can decrypt.
+// IssueSealedClient is like IssueClient, but keeps the key in USER.key.cred, as a credential that only systemd on
+// this host can decrypt. It replaces a credential that cannot be decrypted.
 func (c Client) IssueSealedClient(out OutputDir, user string, validity time.Duration) (*ClientFiles, error) {
-	key, csr, err := newClientKey(user)
-	if err != nil {
-		return nil, err
-	}
 	name := user + ".key"
-	// By default the credential is bound to PCR 7, which a firmware update can change.
-	cmd := exec.Command("systemd-creds", "encrypt", "--tpm2-pcrs=", "--name="+name, "-", "-")
-	cmd.Stdin = bytes.NewReader(key)
-	var sealed, stderr bytes.Buffer
-	cmd.Stdout = &sealed
-	cmd.Stderr = &stderr
-	if err := cmd.Run(); err != nil {
-		return nil, fmt.Errorf("%w: %w\n%s", ErrEncrypt, err, strings.TrimSpace(stderr.String()))
+	newKey := func() (sealed, csr []byte, err error) {
+		key, csr, err := newClientKey(user)
+		if err != nil {
+			return nil, nil, err
+		}
+		// By default the credential is bound to PCR 7, which a firmware update can change.
+		if sealed, err = systemdCreds(key, "encrypt", "--tpm2-pcrs=", "--name="+name); err != nil {
+			return nil, nil, fmt.Errorf("%w: %w", ErrEncrypt, err)
+		}
+		return sealed, csr, nil
 	}
-	renewed := out.has(user + ".crt")
-	issued, err := c.signClient(csr, user, validity, false)
+	key := &unsavedKey{dir: out, name: name + ".cred"}
+	csr, err := out.requestForSealed(name, user)
 	if err != nil {
-		return nil, err
-	}
-	files := map[string][]byte{user + ".crt": issued.Certificate, "ca.crt": issued.Clients, name + ".cred": sealed.Bytes()}
-	for file, data := range files {
-		if err := out.write(file, data); err != nil {
-			return nil, fileError(err)
+		key.text, csr, err = newKey()
+		if err != nil {
+			return nil, err
 		}
 	}
-	return &ClientFiles{
-		Cert:     out.Path(user + ".crt"),
-		Key:      out.Path(name + ".cred"),
-		CA:       out.Path("ca.crt"),
-		NotAfter: issued.NotAfter,
-		Renewed:  renewed,
-	}, nil
+	return key.certify(user, csr, func(csr []byte) (ClientCertificate, error) { return c.signClient(csr, user, validity, false) }, newKey)
+}
+
+// requestForSealed returns a certificate signing request for the key in the credential with the given name.
+func (d OutputDir) requestForSealed(name, user string) ([]byte, error) {
+	sealed, err := bounded.ReadFile(d.Path(name + ".cred"))
+	if err != nil {
+		return nil, err
+	}
+	text, err := systemdCreds(sealed, "decrypt", "--name="+name)
+	if err != nil {
+		return nil, err
+	}
+	return requestForPEM(d.Path(name+".cred"), text, user)
+}
+
+// systemdCreds runs systemd-creds as a filter.
+func systemdCreds(input []byte, args ...string) ([]byte, error) {
+	cmd := exec.Command("systemd-creds", append(args, "-", "-")...)
+	cmd.Stdin = bytes.NewReader(input)
+	var output, stderr bytes.Buffer
+	cmd.Stdout = &output
+	cmd.Stderr = &stderr
+	if err := cmd.Run(); err != nil {
+		return nil, fmt.Errorf("%w\n%s", err, strings.TrimSpace(stderr.String()))
+	}
+	return output.Bytes(), nil
 }
 
 // memberCertificates holds a member's certificates and trust bundles, in PEM. It mirrors pki.Certificates.

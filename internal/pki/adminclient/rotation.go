@@ -29,8 +29,6 @@ type Rotation struct {
 	Started bool `json:"started,omitempty"`
 	// Finishing means that the signer has taken the last step, but reachable members may still trust the old CA.
 	Finishing bool `json:"finishing,omitempty"`
-	// JustEnded means that a rotation that waited for clients has ended automatically within the last hour.
-	JustEnded bool `json:"just-ended,omitempty"`
 }
 
 // Dependents are the users and clients that need the CA that a rotation drops.
@@ -40,10 +38,10 @@ type Dependents struct {
 	Clients []Use `json:"clients,omitempty"`
 	// Unknown has one message for each member whose clients may depend on the old CA unnoticed.
 	Unknown []string `json:"unknown,omitempty"`
-	// These keys have no certificate from the new CA, although their users do. A script that renews with fresh keys
-	// leaves those behind, so the rotation waits only for the renewable ones.
-	OrdinaryKeys  []string `json:"ordinary-keys,omitempty"`
-	RenewableKeys []string `json:"renewable-keys,omitempty"`
+	// Keys have no certificate from the new CA, although their users do.
+	Keys []string `json:"renewable-keys,omitempty"`
+	// Ports are the client ports that deviate from the CA's state.
+	Ports []ClientPort `json:"ports,omitempty"`
 }
 
 // Use says that a client has presented a certificate to a member.
@@ -73,7 +71,7 @@ func (r Rotation) awaitsClients() bool {
 }
 
 func (d Dependents) isEmpty() bool {
-	return len(d.Users)+len(d.RenewableKeys)+len(d.Clients)+len(d.Unknown) == 0
+	return len(d.Users)+len(d.Keys)+len(d.Clients)+len(d.Unknown) == 0
 }
 
 // Rotation returns the state of the rotation, and changes nothing.
@@ -89,55 +87,55 @@ var ErrInterrupted = errors.New("interrupted")
 
 const rotationPollInterval = 500 * time.Millisecond
 
-// RotateOptions are the arguments of Client.Rotate.
+// RotateOptions are the arguments of Client.StartRotation and Client.FinishRotation.
 type RotateOptions struct {
-	Force       bool // wait neither for unreachable members nor for clients
-	Interactive bool // an operator is at a terminal
-	// Confirm shows the plan, and asks if the plan says so. An error cancels the command.
+	// Confirm shows the plan. An error cancels the command.
 	Confirm func(RotationPlan) error
 	// OnWait is called whenever the rotation waits for something new.
 	OnWait func(reason string)
+	// AnyClient means that the approval also covers clients that the plan has not shown. An attacker then cannot
+	// stop the command by connecting.
+	AnyClient bool
 }
 
-// RotationPlan says what Client.Rotate is about to do. It starts a rotation unless one is in progress.
+// RotationPlan is what a command has observed before it acts.
 type RotationPlan struct {
 	State  Rotation
-	CutOff Dependents // empty unless the rotation is forced
-	Ask    bool       // the operator may want to decline the plan
+	CutOff Dependents // empty unless the command ends a rotation
 }
 
-// rotationFacts is what Client.Rotate observes.
-type rotationFacts struct {
-	state  Rotation
-	cutOff Dependents
+// StartRotation starts a CA rotation unless one is in progress, and polls until the rotation is complete or waits only
+// for clients. It cuts off nothing. In the result, Started says whether this call has created the new CAs.
+func (c Client) StartRotation(ctx context.Context, o RotateOptions) (Rotation, error) {
+	r, err := c.Rotation()
+	if err == nil {
+		err = o.Confirm(RotationPlan{State: r})
+	}
+	if err == nil && !r.InProgress() {
+		r, err = c.postRotation(map[string]bool{"begin": true})
+	}
+	if err != nil {
+		return r, err
+	}
+	return c.follow(ctx, r, false, o.OnWait)
 }
 
-// Rotate starts a CA rotation, or continues the one in progress, and polls until the rotation is complete or waits only
-// for clients. In the result, Started says whether this call has created the new CAs.
-func (c Client) Rotate(ctx context.Context, o RotateOptions) (r Rotation, err error) {
-	var continues bool
-	err = procedure.Steps[rotationFacts, RotationPlan]{
-		Observe: func(context.Context) (rotationFacts, error) { return c.observeRotation(o.Force) },
-		Decide:  func(f rotationFacts) (RotationPlan, error) { return o.decide(f), nil },
-		Confirm: func(p RotationPlan) (bool, error) {
-			continues = p.State.InProgress()
-			return true, o.Confirm(p)
-		},
-		Covers: o.covers,
+// FinishRotation ends the rotation in progress, and waits neither for unreachable members nor for clients. It never
+// starts one. It returns once the reachable members have dropped the old CA.
+func (c Client) FinishRotation(ctx context.Context, o RotateOptions) (r Rotation, err error) {
+	err = procedure.Steps[RotationPlan, RotationPlan]{
+		Observe: func(context.Context) (RotationPlan, error) { return c.planFinish() },
+		Decide:  func(p RotationPlan) (RotationPlan, error) { return p, nil },
+		Confirm: func(p RotationPlan) (bool, error) { return true, o.Confirm(p) },
+		Covers:  o.covers,
 		Act: func(ctx context.Context, p RotationPlan) (err error) {
-			r = p.State
-			r.Waiting = "" // It may be seconds old, and would make follow force the step after the one that has waited.
-			if !continues && !r.InProgress() {
-				r, err = c.postRotation(map[string]bool{"begin": true})
-			}
-			if err == nil {
-				r, err = c.follow(ctx, r, o)
-			}
+			p.State.Waiting = "" // It may be seconds old, and would make follow force the step after the one that has waited.
+			r, err = c.follow(ctx, p.State, true, o.OnWait)
 			return err
 		},
 		Verify: func(context.Context, RotationPlan) error {
-			if o.Force && r.InProgress() {
-				return errors.New("another CA rotation has begun in the meantime, and was not forced; " +
+			if r.InProgress() {
+				return errors.New("another CA rotation has begun in the meantime, and was not ended; " +
 					`see "kvctl cluster rotate --status"`)
 			}
 			return nil
@@ -146,44 +144,29 @@ func (c Client) Rotate(ctx context.Context, o RotateOptions) (r Rotation, err er
 	return r, err
 }
 
-func (c Client) observeRotation(force bool) (f rotationFacts, err error) {
-	f.state, err = c.Rotation()
+func (c Client) planFinish() (p RotationPlan, err error) {
+	p.State, err = c.Rotation()
 	switch {
-	case err != nil || !force:
-	case f.state.AtLastStep():
-		f.cutOff = f.state.Dependents
+	case err != nil || !p.State.InProgress():
+	case p.State.AtLastStep():
+		p.CutOff = p.State.Dependents
 	default:
-		err = c.Call(http.MethodGet, "/rotation/dependents", nil, &f.cutOff)
+		err = c.Call(http.MethodGet, "/rotation/dependents", nil, &p.CutOff)
 	}
-	return f, err
-}
-
-// decide determines whether the command must ask. A script may run on a terminal too, so a plan that cuts off no client
-// never asks. A lockout, which a restart of the client would not end, always does. Any other listed client
-// may reload its files or be an attacker, so it causes a question only at a terminal.
-func (o RotateOptions) decide(f rotationFacts) RotationPlan {
-	d := f.cutOff
-	starts := !f.state.InProgress()
-	voidsAll := starts && len(d.Users)+len(d.Clients) > 0
-	locksOut := slices.ContainsFunc(d.Clients, func(c Use) bool { return slices.Contains(d.Users, c.User) })
-	mayLockOut := len(d.Users) > 0 && len(d.Unknown) > 0
-	concernsOperator := o.Interactive && len(d.Clients) > 0
-	return RotationPlan{State: f.state, CutOff: d, Ask: voidsAll || locksOut || mayLockOut || concernsOperator}
+	return p, err
 }
 
 func (o RotateOptions) covers(approved, current RotationPlan) bool {
-	was, is := approved.State, current.State
-	switch {
-	case was.InProgress() && !is.InProgress(), !o.Force && is.InProgress():
+	switch was, is := approved.State, current.State; {
+	case !is.InProgress():
 		return true // Nothing will be changed.
-	case was.CA != is.CA, was.InProgress() != is.InProgress(), current.Ask && !approved.Ask:
+	case was.CA != is.CA:
 		return false
+	case o.AnyClient:
+		return true
 	}
 	shown, now := approved.CutOff, current.CutOff
 	hasNewUser := slices.ContainsFunc(now.Users, func(user string) bool { return !slices.Contains(shown.Users, user) })
-	if !o.Interactive || !current.Ask { // An attacker must not be able to stop a script by connecting.
-		return !hasNewUser
-	}
 	hasNewClient := slices.ContainsFunc(now.Clients, func(c Use) bool {
 		return !slices.ContainsFunc(shown.Clients, func(s Use) bool { return s.User == c.User })
 	})
@@ -191,23 +174,23 @@ func (o RotateOptions) covers(approved, current RotationPlan) bool {
 }
 
 // follow polls the rotation whose state is first, and forces no other. If ctx is canceled, it returns ErrInterrupted.
-func (c Client) follow(ctx context.Context, first Rotation, o RotateOptions) (r Rotation, err error) {
+func (c Client) follow(ctx context.Context, first Rotation, force bool, onWait func(string)) (r Rotation, err error) {
 	reported := ""
 	for r = first; err == nil; r, err = c.Rotation() {
 		isSame := r.CA == first.CA
 		r.Started = first.Started && isSame
 		switch {
-		case o.Force && r.Finishing: // The members still trust the old CA.
-		case !r.InProgress(), o.Force && !isSame, !o.Force && r.awaitsClients():
+		case r.Finishing: // The members still trust the old CA.
+		case !r.InProgress(), force && !isSame, !force && r.awaitsClients():
 			return r, nil
-		case o.Force && (r.Waiting != "" || !r.MembersTrustOld): // The reachable members have completed the step.
+		case force && (r.Waiting != "" || !r.MembersTrustOld): // The reachable members have completed the step.
 			if _, err := c.postRotation(map[string]bool{"now": true}); err != nil {
 				return r, err
 			}
 		}
 		if r.Waiting != "" && r.Waiting != reported {
 			reported = r.Waiting
-			o.OnWait(reported)
+			onWait(reported)
 		}
 		if clock.Sleep(ctx, rotationPollInterval) != nil {
 			return r, ErrInterrupted

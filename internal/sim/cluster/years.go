@@ -145,6 +145,9 @@ func (a *aging) checkGrowth(year int) {
 				}
 			}
 		})
+		if h.readFile(dataDir+"/authority/keys") != nil { // Signers remember the revoked key of each year's guest forever.
+			files[dataDir+"/authority/issued"] -= year
+		}
 		files["the revocation lists"] += strings.Count(string(h.readFile(dataDir+"/tls/revoked.json")), `":`)
 	}
 	a.logf(nil, "files after year %d: %v", year, files)

@@ -176,6 +176,15 @@ func (c *Credentials) LoadError() error {
 // accepts an offer of HTTP/2 and then speaks HTTP/1.
 func (c *Credentials) Client() *tls.Config { return c.current.Load().client }
 
+// Loaded returns the chain that is presented to clients, and the trusted CAs. The caller must not modify them.
+func (c *Credentials) Loaded() (presented, trusted []*x509.Certificate) {
+	s := c.current.Load()
+	if server := s.server[Both]; server != nil {
+		presented = chainOf(&server.Certificates[0])
+	}
+	return presented, s.trustedCAs
+}
+
 // hasServerCert reports whether a server certificate is configured.
 func (c *Credentials) hasServerCert() bool { return c != nil && c.current.Load().server[Both] != nil }
 
