@@ -150,3 +150,8 @@ func TestFirstRenewableCertificatesAreRenewedOrStayRevoked(t *testing.T) {
 	wantError(t, err, "revoked")
 	wantEqual(t, testkit.Value((&Host{Files: files}).Revoked())(t).hasKey(clientcert.IdentifyKey(gone.RawSubjectPublicKeyInfo)), true)
 }
+
+func TestFirstMigrationOfAClientPortIsRead(t *testing.T) {
+	previous := testkit.Value((&Host{Files: openFixture(t, "2.0.0-dev")}).PreviousClient())(t)
+	wantEqual(t, previous, PreviousClient{CertFile: "/etc/ssl/member.crt", KeyFile: "/etc/ssl/member.key"})
+}
