@@ -153,7 +153,8 @@ func describeFinish(plan adminclient.RotationPlan) string {
 			lostNames = append(lostNames, name+" (member "+port.Member+")")
 		}
 	}
-	return text + paragraph("Client ports that follow the built-in CA stop accepting the certificates of these CAs:", plan.State.ExternalCAs) +
+	return text +
+		paragraph("Client ports that follow the built-in CA stop accepting the certificates of these CAs:", plan.State.ExternalCAs) +
 		paragraph("These users lose access until you issue new certificates:", plan.CutOff.Users) +
 		paragraph("These certificates stop working, and their keys have no new ones:", plan.CutOff.Keys) +
 		paragraph("These clients are cut off until they load new files:", describeClients(plan.CutOff.Clients)) +

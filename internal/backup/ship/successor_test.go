@@ -202,7 +202,7 @@ func TestAClusterDoesNotUploadToABackupThatPrecedesItsBootstrap(t *testing.T) {
 			w, _ := newRealisticDataDir(t).startBootstrappedAt(t, time.Now()).backUpAndStop(dir, "emptied")
 			got := restored(t, backuptest.History(t, dir), backup.PointInTime{})
 			if got != "before" || w.logs.Count("holds a backup that this cluster has not written") == 0 {
-				t.Errorf("with an identity: %t; the backup has %q, and the log is\n%s", hasIdentity, got, w.logs)
+				t.Errorf("with an identity: %t; the backup has %q, and the log is\n%s", hasIdentity, got, &w.logs)
 			}
 		})
 	}
