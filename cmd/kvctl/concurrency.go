@@ -43,6 +43,7 @@ func (p *program) withLease(
 	if err != nil {
 		return s.clusterError(cli.ExitError, err)
 	}
+	c.Lease = apiclient.HedgedLease{Lease: c.Lease, TTL: time.Duration(lease.TTL) * time.Second}
 	held, err := concurrency.NewSession(c, concurrency.WithTTL(ttl), concurrency.WithLease(lease.ID))
 	if err != nil {
 		return s.clusterError(cli.ExitError, err)

@@ -56,7 +56,8 @@ if it has replicated any change, the command prints the --rev value with which t
 If the destination's prefix has keys that the source lacks, the initial copy fails before
 it writes anything, unless --extra-keys says what to do. Use "delete" for a standby, so
 that keys that were deleted while no mirror ran are deleted there too, and "keep" to merge.
-"delete" fails if the source has no keys. Under the name etcdctl, the default is "keep".
+"delete" fails if the source has fewer than half as many keys as the destination, because
+it may have lost its data. Under the name etcdctl, the default is "keep".
 
 Leases are not mirrored.
 `,

@@ -189,7 +189,7 @@ func runUserDelete(p *program, cmd *cobra.Command, user string) error {
 		return emptyView{(*pb.AuthUserDeleteResponse)(resp), fmt.Sprintf("User %s deleted", user)}, err
 	})
 	if err == nil {
-		p.printHint("the built-in CA revokes the certificates of a deleted user; revoke those from any other CA yourself")
+		p.printHint("kvd 2.0.0 and later revoke a deleted user's certificates from the built-in CA; revoke any others yourself")
 	}
 	return err
 }

@@ -126,7 +126,7 @@ func newClusterJoinCommand(t *tool) *cobra.Command {
 	o := newClusterOptions()
 	var tokenFile string
 	cmd := &cobra.Command{
-		Use:   "join [-]",
+		Use:   "join [TOKEN | -]",
 		Short: "Adds this host to a cluster, using a join token",
 		Long:  joinHelp,
 		Run: t.run(func(cmd *cobra.Command, args []string) error {

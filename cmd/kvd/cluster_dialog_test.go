@@ -12,6 +12,7 @@ import (
 
 	"kvd/internal/cluster/provision"
 	"kvd/internal/pki"
+	"kvd/internal/pki/adminclient"
 	"kvd/internal/testkit"
 )
 
@@ -37,7 +38,7 @@ func TestSettingUpThreeHostsNeverPrompts(t *testing.T) {
 	output = wantExit(t, withTerminalInput(t, two.operatorCommand(t, "join", token), ""), 0, isMember, "kvctl member remove ",
 		"The cluster has 2 members, TLS, authentication on; it tolerates no failure.", "one more host")
 	piped := three.operatorCommand(t, "join", "-")
-	piped.Stdin = strings.NewReader("On the next host:\n\n  " + pki.JoinCommand(token) + "\n")
+	piped.Stdin = strings.NewReader("On the next host:\n\n  " + adminclient.JoinCommand(token) + "\n")
 	output += wantExit(t, piped, 0, "The cluster has 3 members, TLS, authentication on; it tolerates 1 failure.", "kvctl client-certificate NAME")
 	if strings.Contains(output, question) || strings.Contains(output, "Warning") || strings.Contains(output, "Could not check") || strings.Contains(output, "etcdserver") {
 		t.Errorf("the output is\n%s", output)

@@ -13,6 +13,7 @@ import (
 	"strings"
 
 	"kvd/internal/base/pemfile"
+	"kvd/internal/transport/localhost"
 )
 
 func checkTLS(c *Config, reject rejectFunc) {
@@ -74,8 +75,9 @@ func checkCertAuth(c *Config, reject rejectFunc) {
 	clients, peers := c.ClientTLS, c.PeerTLS
 	clientsUseTLS := firstSecure(c.Listen.clients()) != nil
 	peersUseTLS := firstSecure(c.Listen.Peer) != nil
-	// The default peer URL is on loopback, and a single member often keeps it beside a cluster's TLS settings.
-	expectsPeers := c.Given("listen-peer-urls") && c.Proxy.Mode == "off"
+	// A single member often keeps a peer URL on loopback beside a cluster's TLS settings.
+	isExposed := func(u url.URL) bool { return u.Scheme == "http" && !localhost.IsLoopback(u.Hostname()) }
+	hasOpenPeerPort := !peersUseTLS && c.Proxy.Mode == "off" && slices.ContainsFunc(c.Listen.Peer, isExposed)
 	isSelfSigned := peers.Auto && peers.empty()
 
 	if clients.ClientCertAuth && !clientsUseTLS {
@@ -83,17 +85,21 @@ func checkCertAuth(c *Config, reject rejectFunc) {
 			"use https:// in listen-client-urls, or remove client-cert-auth",
 			"client-cert-auth", "listen-client-urls", "listen-client-http-urls")
 	}
-	switch {
-	case !peers.ClientCertAuth:
-	case isSelfSigned && peers.TrustedCAFile == "":
+	if peers.ClientCertAuth && isSelfSigned && peers.TrustedCAFile == "" {
 		reject("peer-client-cert-auth cannot verify the self-signed certificates of peer-auto-tls, "+
 			"so any host would be accepted as a member",
 			"set peer-cert-file, peer-key-file and peer-trusted-ca-file, or remove peer-client-cert-auth",
 			"peer-client-cert-auth", "peer-auto-tls", "peer-cert-file", "peer-key-file", "peer-trusted-ca-file")
-	case expectsPeers && !peersUseTLS:
-		reject("peer-client-cert-auth cannot be enforced without TLS, so any host would be accepted as a member",
-			"add an https:// URL to listen-peer-urls, or remove peer-client-cert-auth", "peer-client-cert-auth", "listen-peer-urls")
 	}
+	checkPlainPeers := func(option string, isSet bool) {
+		if isSet && hasOpenPeerPort {
+			reject(option+" cannot be enforced without TLS, so any host would be accepted as a member",
+				"remove it until the members have moved from http:// to https:// (docs/guides/tls.md)", option, "listen-peer-urls")
+		}
+	}
+	checkPlainPeers("peer-client-cert-auth", peers.ClientCertAuth)
+	checkPlainPeers("peer-cert-allowed-hostname", len(peers.AllowedHostnames) > 0)
+	checkPlainPeers("peer-cert-allowed-cn", len(peers.AllowedCNs) > 0)
 
 	checkNames := func(option, prefix string, isUnchecked bool) {
 		if isUnchecked {

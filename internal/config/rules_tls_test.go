@@ -29,7 +29,9 @@ func TestRequestForClientCertificatesIsEnforcedOrRejected(t *testing.T) {
 
 		"--client-cert-auth --cert-file=/crt --key-file=/key":           "use https:// in listen-client-urls",
 		"--client-cert-auth" + clients + ",http://127.0.0.1:1":          "",
-		"--peer-client-cert-auth --listen-peer-urls=http://127.0.0.1:2": "add an https:// URL to listen-peer-urls",
+		"--peer-client-cert-auth --listen-peer-urls=http://127.0.0.1:2": "",
+		"--peer-client-cert-auth --listen-peer-urls=http://10.0.0.1:2":  "until the members have moved from http:// to https://",
+		"--peer-cert-allowed-cn=a --listen-peer-urls=http://0.0.0.0:2":  "peer-cert-allowed-cn cannot be enforced without TLS",
 		"--peer-client-cert-auth" + peers + ",http://127.0.0.1:2":       "",
 		"--peer-client-cert-auth":                                       "",
 
@@ -54,7 +56,7 @@ func TestRequestForClientCertificatesInAnIgnoredPlaceIsRejected(t *testing.T) {
 	there := files{
 		"/own.toml": "", "/chosen.toml": "client-cert-auth = false", "/open.yml": "client-transport-security: {client-cert-auth: false}",
 		"/nested.yml": nested, "/top.yml": "peer-client-cert-auth: yes", "/both.yml": nested + "peer-client-cert-auth: true",
-		"/off.yml": "client-cert-auth: false",
+		"/off.yml": "client-cert-auth: false", "/ca.yml": "trusted-ca-file: /ca",
 	}
 	for _, c := range []struct{ args, environ, want string }{
 		{"--config-file=/own.toml", "ETCD_CLIENT_CERT_AUTH=true", "rename the ETCD_ variables to KVD_CLIENT_CERT_AUTH"},
@@ -66,6 +68,7 @@ func TestRequestForClientCertificatesInAnIgnoredPlaceIsRejected(t *testing.T) {
 		{"--config-file=/open.yml", "KVD_CLIENT_CERT_AUTH=true", "set it in /open.yml"},
 		{"--config-file=/nested.yml --peer-client-cert-auth", "", ""},
 		{"--config-file=/top.yml", "", "it belongs below peer-transport-security"},
+		{"--config-file=/ca.yml", "", "it belongs below client-transport-security"},
 		{"--config-file=/both.yml", "", ""},
 		{"--config-file=/off.yml", "", ""},
 	} {

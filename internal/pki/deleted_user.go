@@ -75,7 +75,7 @@ func (f *Fleet) RevokeUser(ctx context.Context, own *Keyring, all []member.Membe
 		}
 	}
 	if len(signers) == 0 {
-		return nil, errors.New("no member with the CA keys has responded")
+		return nil, errors.New("no member that has the CA keys and runs kvd 2.0.0 or later has responded")
 	}
 	if len(list) == 0 {
 		return nil, nil

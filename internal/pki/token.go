@@ -46,10 +46,6 @@ func (t Token) String() string {
 	return tokenPrefix + base64.RawURLEncoding.EncodeToString(append(text, sum[:sumBytes]...))
 }
 
-// JoinCommand returns the shell command that joins a host with a token. Shells have echo built in, so
-// the token is not among the arguments of any process, where every user of the host could read it.
-func JoinCommand(token string) string { return "echo " + token + " | kvd cluster join -" }
-
 // ParseToken decodes a token that String encoded.
 func ParseToken(word string) (t Token, err error) {
 	word, ok := strings.CutPrefix(strings.TrimSpace(word), tokenPrefix)

@@ -7,6 +7,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -66,6 +67,23 @@ func newJobShell(t *testing.T) keysShell {
 	s := newKeysShell(t, oracle.UnderTest(t), oracle.Options{})
 	testkit.Must(t, os.WriteFile(filepath.Join(s.dir, "job.sh"), []byte(job), 0o600))
 	return s
+}
+
+// The shell exits at once, and its program continues until it sees that.
+func TestTerminatedKvctlHoldsItsLockUntilTheScriptsProgramExits(t *testing.T) {
+	t.Parallel()
+	s := newJobShell(t)
+	const program = `echo started >>log; while kill -0 $PPID; do sleep 0.1; done; sleep 1; "$KVCTL" get job/ --prefix --keys-only >>log; echo ended >>log`
+	testkit.Must(t, os.WriteFile(filepath.Join(s.dir, "program.sh"), []byte(program), 0o600))
+	holder := s.start(`lock job -- sh -c 'exec >/dev/null 2>&1; sh program.sh; true'`)
+	log := func() string {
+		text, _ := os.ReadFile(filepath.Join(s.dir, "log"))
+		return string(text)
+	}
+	testkit.Eventually(t, "the program runs", func() bool { return log() != "" })
+	testkit.Must(t, holder.cmd.Process.Signal(syscall.SIGTERM))
+	testkit.Receive(t, "the exit of kvctl", holder.exited)
+	testkit.Contains(t, log(), "job/", "ended")
 }
 
 func TestKvctlStopsACommandThatLosesItsLock(t *testing.T) {

@@ -42,7 +42,8 @@ func TestAMirrorMustBeToldWhatToDoWithExtraKeys(t *testing.T) {
 	source.want("kvctl del app/1 --prefix && kvctl del app/39 && kvctl put app/new v", 0, "")
 	before := standby.contents()
 	source.start(mirror).wantExit(1, `"copy/10"`, "--extra-keys=delete", "--extra-keys=keep")
-	source.start(mirror+"--extra-keys=delete --prefix=typo/").wantExit(1, "the source has no keys")
+	source.start(mirror+"--extra-keys=delete --prefix=typo/").wantExit(1, "the source has only 0 keys")
+	source.start(mirror+"--extra-keys=delete --prefix=app/new").wantExit(1, "may have lost its data")
 	standby.start(mirror+"--extra-keys=delete --prefix=copy/2").wantExit(1, "would delete the source's keys")
 	source.start(mirror+"--extra-keys=yes").wantExit(128, "delete or keep")
 	if after := standby.contents(); !maps.Equal(before, after) {

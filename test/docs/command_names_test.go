@@ -1,7 +1,6 @@
 package docs
 
 import (
-	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
@@ -82,8 +81,11 @@ func TestDocumentedCommandsExist(t *testing.T) {
 	known := map[string]string{} // by the command's words, what its help says
 	tried := 0
 	for _, path := range documents {
-		text := testkit.Value(os.ReadFile(path))(t)
-		for _, c := range calls(string(text)) {
+		text := testkit.Read(t, path)
+		if filepath.Base(path) == "CHANGELOG.md" { // The entries of earlier releases describe the commands of their time.
+			text = strings.Split(text, "\n## ")[1]
+		}
+		for _, c := range calls(text) {
 			tried++
 			line := strings.Join(slices.Concat([]string{c.program}, c.words), " ")
 			if _, asked := known[line]; !asked {

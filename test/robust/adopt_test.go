@@ -22,10 +22,15 @@ import (
 
 // newManualCluster returns three hosts whose members are configured manually, with extra lines in each
 // configuration.
-func newManualCluster(t *testing.T, scheme string, lines ...string) (hosts []*managed) {
+func newManualCluster(t *testing.T, scheme string, lines ...string) []*managed {
+	t.Helper()
+	return newManualHosts(t, []string{"one", "two", "three"}, scheme, lines...)
+}
+
+func newManualHosts(t *testing.T, names []string, scheme string, lines ...string) (hosts []*managed) {
 	t.Helper()
 	var all []string
-	for _, name := range []string{"one", "two", "three"} {
+	for _, name := range names {
 		h := newManaged(t, name)
 		hosts, all = append(hosts, h), append(all, name+"="+scheme+"://127.0.0.1:"+h.PeerPort)
 	}
@@ -258,6 +263,44 @@ func TestClusterWithManualCertificatesAdoptsTheCAWhileServing(t *testing.T) {
 		t.Error(err)
 	}
 	checkClientsMigrate(t, hosts, files)
+}
+
+func TestSingleMemberWithManualCertificatesAdoptsTheCA(t *testing.T) {
+	t.Parallel()
+	lines, files := sharedCertificate(t)
+	hosts := newManualHosts(t, []string{"one"}, "https", lines...)
+	adopt(t, hosts)
+	checkClientsMigrate(t, hosts, files)
+}
+
+func TestSingleMemberOnLocalhostIsToldHowToAdoptTheCA(t *testing.T) {
+	t.Parallel()
+	lines, _ := sharedCertificate(t)
+	h := newManualHosts(t, []string{"one"}, "https", lines...)[0]
+	manual := testkit.Read(t, h.ConfigFile)
+	onLocalhost := strings.Replace(manual, `advertise-peer-urls = "https://127.0.0.1`, `advertise-peer-urls = "https://localhost`, 1)
+	testkit.Must(t, os.WriteFile(h.ConfigFile, []byte(onLocalhost), 0o600))
+	said, _ := h.TryKvdCluster("create")
+	testkit.Contains(t, said, "its peer URL is on localhost", "kvctl member update")
+}
+
+// The guide tells the operator to append that CA.
+func TestRepeatedClientCertificateKeepsTheCAOfTheMembersCertificates(t *testing.T) {
+	t.Parallel()
+	serverCA := testkit.NewCA(t)
+	server := serverCA.Issue("server")
+	lines, _ := sharedCertificate(t)
+	lines[0], lines[1] = fmt.Sprintf("cert-file = %q", server.CertFile), fmt.Sprintf("key-file = %q", server.KeyFile)
+	hosts := newManualHosts(t, []string{"one"}, "https", lines...)
+	adopt(t, hosts)
+	dir := t.TempDir()
+	bundle := filepath.Join(dir, "ca.crt")
+	hosts[0].MustKvctl("client-certificate", "app", "--dir="+dir)
+	appended := testkit.Read(t, serverCA.CertFile)
+	testkit.Must(t, os.WriteFile(bundle, []byte(testkit.Read(t, bundle)+appended), 0o600))
+	testkit.Contains(t, hosts[0].MustKvctl("client-certificate", "app", "--dir="+dir), "up to date")
+	hosts[0].MustKvctl("client-certificate", "app", "--dir="+dir, "--ttl=100h")
+	testkit.Contains(t, testkit.Read(t, bundle), appended)
 }
 
 // checkClientsMigrate ends the rotation of a migrated cluster whose clients have the files in old.

@@ -15,10 +15,13 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"kvd/internal/backup/restore"
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/backuptest"
 )
 
 // watchedCluster is a fake cluster that receives no writes, but whose users have changed after
@@ -31,10 +34,12 @@ type watchedCluster struct {
 	database  []byte
 	snapshots atomic.Int64 // number of snapshot requests
 	watches   atomic.Int64
-	fails     int64         // number of the snapshot that fails, starting at 1
-	away      atomic.Bool   // The cluster does not respond.
-	id        atomic.Uint64 // the cluster ID: 1, unless a test replaces the cluster
-	lasts     time.Duration // duration of the first watch
+	fails     int64             // number of the snapshot that fails, starting at 1
+	away      atomic.Bool       // The cluster does not respond.
+	id        atomic.Uint64     // the cluster ID: 1, unless a test replaces the cluster
+	events    []*clientv3.Event // what the first watch delivers
+	dir       string            // the target
+	lasts     time.Duration     // duration of the first watch
 }
 
 func (c *watchedCluster) Snapshot(context.Context) (io.ReadCloser, error) {
@@ -46,8 +51,11 @@ func (c *watchedCluster) Snapshot(context.Context) (io.ReadCloser, error) {
 }
 
 func (c *watchedCluster) Watch(ctx context.Context, _ string, _ ...clientv3.OpOption) clientv3.WatchChan {
-	events := make(chan clientv3.WatchResponse)
+	events := make(chan clientv3.WatchResponse, 1)
 	if c.watches.Add(1) == 1 {
+		if c.events != nil {
+			events <- clientv3.WatchResponse{Events: c.events}
+		}
 		time.AfterFunc(c.lasts, func() { close(events) })
 	}
 	return events
@@ -68,6 +76,7 @@ func (c *watchedCluster) Get(context.Context, string, ...clientv3.OpOption) (*cl
 func (c *watchedCluster) backedUp(t *testing.T, test func(ended <-chan error)) {
 	t.Helper()
 	dir := t.TempDir()
+	c.dir = dir
 	file := testkit.Value(store.Open(filepath.Join(dir, "db"), store.Options{}))(t)
 	testkit.Must(t, file.Close())
 	c.database = testkit.Value(os.ReadFile(filepath.Join(dir, "db")))(t)
@@ -125,6 +134,19 @@ func TestBackupStopsWhenTheClusterIDChanges(t *testing.T) {
 		c.id.Store(2)
 		if err := <-ended; !errors.Is(err, errOtherCluster) {
 			t.Errorf("it ends with %v", err)
+		}
+	})
+}
+
+// The cluster is back at revision 1 before the first upload of the events is due.
+func TestBackupUploadsTheLastEventsOfAnEmptiedCluster(t *testing.T) {
+	c := &watchedCluster{lasts: time.Hour, events: []*clientv3.Event{{Kv: &mvccpb.KeyValue{Key: []byte("last"), ModRevision: 2}}}}
+	c.backedUp(t, func(ended <-chan error) {
+		if err := <-ended; !errors.Is(err, errRolledBack) {
+			t.Errorf("it ends with %v", err)
+		}
+		if got := restore.LatestRevision(backuptest.History(t, c.dir)); got != 2 {
+			t.Errorf("the backup ends at revision %d, want 2", got)
 		}
 	})
 }

@@ -81,6 +81,9 @@ func (g *generation) replicate(ctx context.Context) (err error) {
 	defer tick.Stop()
 	var requested time.Time // when a progress notification was requested; zero if none is outstanding
 	lastHeard := time.Now()
+	fail := func(err error) error { // The buffered events may be the only copy of the cluster's last writes.
+		return errors.Join(err, g.recorder.Flush(context.WithoutCancel(ctx), lastHeard))
+	}
 	for {
 		select {
 		case <-ctx.Done():
@@ -89,11 +92,10 @@ func (g *generation) replicate(ctx context.Context) (err error) {
 			return g.recorder.Flush(last, lastHeard)
 		case response, ok := <-events:
 			if err := response.Err(); err != nil || !ok {
-				err = fmt.Errorf("watch the cluster: %w", errors.Join(err, ctx.Err()))
-				return errors.Join(err, g.recorder.Flush(context.WithoutCancel(ctx), lastHeard))
+				return fail(fmt.Errorf("watch the cluster: %w", errors.Join(err, ctx.Err())))
 			}
 			if !g.sameCluster(response.Header) {
-				return errOtherCluster
+				return fail(errOtherCluster)
 			}
 			lastHeard = time.Now()
 			if err := g.addEvents(ctx, response.Events); err != nil {
@@ -115,7 +117,7 @@ func (g *generation) replicate(ctx context.Context) (err error) {
 			}
 			requested = time.Now()
 			if err := g.requestProgress(watching); err != nil {
-				return err
+				return fail(err)
 			}
 		}
 	}

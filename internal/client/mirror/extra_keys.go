@@ -42,7 +42,7 @@ func (m *Mirror) resolveExtraKeys(ctx context.Context) (revision int64, err erro
 	if err != nil {
 		return 0, DestinationError{"read from", err}
 	}
-	if len(destination.Kvs) == 0 {
+	if destination.Count == 0 {
 		return revision, nil
 	}
 	if m.ExtraKeys == DeleteExtraKeys {
@@ -72,9 +72,9 @@ func (m *Mirror) resolveExtraKeys(ctx context.Context) (revision int64, err erro
 	return revision, m.commit(ctx, ops, noProgress{})
 }
 
-// probe reads the first key with a prefix.
+// probe counts the keys with a prefix.
 func probe(ctx context.Context, c *clientv3.Client, prefix string) (*clientv3.GetResponse, error) {
-	return c.Get(ctx, prefix, clientv3.WithPrefix(), clientv3.WithKeysOnly(), clientv3.WithLimit(1))
+	return c.Get(ctx, prefix, clientv3.WithPrefix(), clientv3.WithCountOnly())
 }
 
 // checkDeletion rejects the deletions that would remove the only copy of the keys.
@@ -82,12 +82,12 @@ func (m *Mirror) checkDeletion(source, destination *clientv3.GetResponse) error 
 	isSameCluster := source.Header.GetClusterId() == destination.Header.GetClusterId()
 	coversSource := m.Prefix != m.DestinationPrefix && strings.HasPrefix(m.Prefix, m.DestinationPrefix)
 	switch {
-	case len(source.Kvs) == 0:
-		return fmt.Errorf("the source has no keys with the prefix %q, so --extra-keys=delete would delete every mirrored key; "+
-			"check --endpoints and --prefix, or delete the destination's keys with \"kvctl del\"", m.Prefix)
 	case isSameCluster && coversSource:
 		return fmt.Errorf("the destination has the source's cluster ID, and its prefix %q includes %q, so --extra-keys=delete "+
 			"would delete the source's keys; use another --dest-prefix", m.DestinationPrefix, m.Prefix)
+	case destination.Count > 2*source.Count: // More keys would be deleted than copied.
+		return fmt.Errorf("the source has only %d keys with the prefix %q, and the destination has %d, so the source may have lost its data; "+
+			"check --endpoints and --prefix, or delete the destination's keys with \"kvctl del\"", source.Count, m.Prefix, destination.Count)
 	}
 	return nil
 }

@@ -117,13 +117,13 @@ func (r Runner) RunKvd(ctx context.Context, path string, args ...string) error {
 //
 // When held is canceled, RunUnderLock stops the command and its descendants. If this process is
 // killed, the command receives SIGTERM. The terminal delivers Ctrl-C to the command directly. SIGTERM
-// reaches only kvctl, so RunUnderLock forwards it.
+// reaches only kvctl, so RunUnderLock forwards it, and then waits for the command's descendants too.
 func (r Runner) RunUnderLock(held context.Context, command []string, key string, rev int64) error {
 	runtime.LockOSThread() // Pdeathsig fires when the thread that started the child exits.
 	defer runtime.UnlockOSThread()
 	cmd := exec.CommandContext(held, command[0], command[1:]...)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGTERM}
-	cmd.Cancel = func() error { stopTree(cmd.Process, stopGrace); return nil } // Wait also waits for this call.
+	cmd.Cancel = func() error { treeOf(cmd.Process).stop(stopGrace); return nil } // Wait also waits for this call.
 	cmd.Env = lockEnviron(r.Environ, key, rev)
 	cmd.Stdout = r.Out
 	cmd.Stderr = r.Errs
@@ -140,7 +140,10 @@ func (r Runner) RunUnderLock(held context.Context, command []string, key string,
 		case err := <-ended:
 			return err
 		case <-terminated:
+			tree := treeOf(cmd.Process)
 			_ = cmd.Process.Signal(syscall.SIGTERM) // fails if the command has already exited
+			tree.await(held)
+			tree.stop(stopGrace) // Processes remain only if the lock was lost.
 		}
 	}
 }

@@ -27,7 +27,7 @@ func TestStopTreeKillsADescendantThatIgnoresSIGTERM(t *testing.T) {
 	testkit.Must(t, cmd.Start())
 	var descendant int
 	testkit.Value(fmt.Fscanln(out, &descendant))(t)
-	stopTree(cmd.Process, stopPoll)
+	treeOf(cmd.Process).stop(stopPoll)
 	rest := make(chan string, 1)
 	go func() {
 		text, _ := io.ReadAll(out) // It ends when both processes have exited.

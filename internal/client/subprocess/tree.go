@@ -2,6 +2,7 @@ package subprocess
 
 import (
 	"bytes"
+	"context"
 	"maps"
 	"os"
 	"strconv"
@@ -10,6 +11,7 @@ import (
 	"time"
 
 	"kvd/internal/base/bounded"
+	"kvd/internal/base/clock"
 )
 
 const (
@@ -17,34 +19,50 @@ const (
 	stopPoll  = 50 * time.Millisecond
 )
 
-// stopTree sends SIGTERM to a process and its descendants, and waits until they have exited. It kills
-// those that remain after the grace period.
+// processTree is a process and its descendants.
 //
-// A shell that is terminated leaves its current program running, so signaling only the root would not
-// stop a script. A process group would reach the descendants too, but a command in its own group
-// could not use the terminal, and would miss the signals that are sent to kvctl's group.
-func stopTree(root *os.Process, grace time.Duration) {
-	running := readProcesses()
-	tree := processes{}
-	if p, ok := running[root.Pid]; ok {
-		tree[root.Pid] = p
+// A shell that is terminated leaves its current program running, so the root's exit does not end a
+// script. A process group would cover the descendants too, but a command in its own group could not
+// use the terminal, and would miss the signals that are sent to kvctl's group.
+type processTree struct {
+	root    *os.Process
+	running processes
+}
+
+func treeOf(root *os.Process) processTree {
+	all := readProcesses()
+	t := processTree{root, processes{}}
+	if p, ok := all[root.Pid]; ok {
+		t.running[root.Pid] = p
 	}
-	// The root comes first, so that a script does not continue with its next line.
-	signal := func(s syscall.Signal) {
-		_ = root.Signal(s) // A process may have exited, or belong to another user.
-		for pid := range tree {
-			if pid != root.Pid {
-				_ = syscall.Kill(pid, s)
-			}
+	t.running.update(all)
+	return t
+}
+
+// await waits until all processes have exited, or until ctx is done.
+func (t processTree) await(ctx context.Context) {
+	for len(t.running) > 0 && clock.Sleep(ctx, stopPoll) == nil {
+		t.running.update(readProcesses())
+	}
+}
+
+// stop sends SIGTERM to all processes, and waits until they have exited. It kills those that remain after the grace period.
+func (t processTree) stop(grace time.Duration) {
+	ctx, cancel := context.WithTimeout(context.Background(), grace)
+	defer cancel()
+	t.signal(syscall.SIGTERM)
+	t.await(ctx)
+	t.signal(syscall.SIGKILL)
+}
+
+// signal begins with the root, so that a script does not continue with its next line.
+func (t processTree) signal(s syscall.Signal) {
+	_ = t.root.Signal(s) // A process may have exited, or belong to another user.
+	for pid := range t.running {
+		if pid != t.root.Pid {
+			_ = syscall.Kill(pid, s)
 		}
 	}
-	tree.update(running)
-	signal(syscall.SIGTERM)
-	for deadline := time.Now().Add(grace); len(tree) > 0 && time.Now().Before(deadline); {
-		time.Sleep(stopPoll)
-		tree.update(readProcesses())
-	}
-	signal(syscall.SIGKILL)
 }
 
 type process struct {
@@ -72,7 +90,7 @@ func (tree processes) update(running processes) {
 func readProcesses() processes {
 	const state, parent, started = 0, 1, 19 // fields of /proc/PID/stat after the name, which may contain spaces
 	running := processes{}
-	entries, _ := os.ReadDir("/proc") // Without /proc, stopTree reaches only the root.
+	entries, _ := os.ReadDir("/proc") // Without /proc, a tree has only its root.
 	for _, entry := range entries {
 		pid, err := strconv.Atoi(entry.Name())
 		if err != nil {

@@ -12,6 +12,7 @@ import (
 	"kvd/internal/cluster/hoststate"
 	"kvd/internal/config"
 	"kvd/internal/pki"
+	"kvd/internal/pki/adminclient"
 	"kvd/internal/pki/parentca"
 )
 
@@ -65,6 +66,7 @@ func (f creationFacts) decide() (decision, error) {
 	d := decision{state: hoststate.Of(host), member: f.data.member}
 	hasOriginalKeys := f.hasKeys && !f.migrated
 	hadBuiltinCA := f.configured() && f.usesBuiltinCA()
+	hasOwnTLS := f.usesBuiltinCA() && f.config.ClientTLS.CertFile != "" // A conversion would cut off its clients.
 	switch {
 	case hasOriginalKeys && f.options.NewCA:
 		return d, errors.New(`--new-authority: the cluster's CA is not lost, ` +
@@ -83,7 +85,11 @@ func (f creationFacts) decide() (decision, error) {
 		d.route = routeSetUp
 	case f.membersErr != nil:
 		return d, f.membersErr
-	case !f.isSingle || f.migrated || f.options.NewCA || hadBuiltinCA:
+	case hasOwnTLS && !hadBuiltinCA && f.isSingle && f.config.Advertise.Peer[0].Hostname() == "localhost":
+		return d, errors.New(`this member has its own certificates, so it must migrate to the built-in CA, but its peer URL is on localhost; ` +
+			`first set listen-peer-urls and initial-advertise-peer-urls to this host's address, ` +
+			`register that URL with "kvctl member update", and restart the member`)
+	case !f.isSingle || f.migrated || f.options.NewCA || hadBuiltinCA || hasOwnTLS:
 		d.route = routeMigrate
 		return d, errors.Join(f.checkRoleUnchanged()...)
 	default:
@@ -290,6 +296,6 @@ func (c creation) printToken(ctx context.Context) error {
 	if len(state.members) == 1 {
 		c.Printf("This host is the first member of a new cluster.")
 	}
-	c.Printf("%s\nRun this on each of the next two hosts within %s:\n\n  %s\n", state, validity, pki.JoinCommand(token.String()))
+	c.Printf("%s\nRun this on each of the next two hosts within %s:\n\n  %s\n", state, validity, adminclient.JoinCommand(token.String()))
 	return nil
 }

@@ -13,6 +13,7 @@ import (
 
 	"kvd/internal/client/apiclient"
 	"kvd/internal/pki"
+	"kvd/internal/pki/adminclient"
 )
 
 // This file holds the part of a migration that runs on the host that creates the CA.
@@ -104,7 +105,7 @@ func (m *migration) create(ctx context.Context) error {
 	}
 	m.Printf("This host now holds the cluster's CA. %s\n"+
 		"\"kvctl cluster certificates\" on this host shows which members have migrated.\n"+
-		"Run this on %s within %s:\n\n  %s\n", clients, where, validity, pki.JoinCommand(token.String()))
+		"Run this on %s within %s:\n\n  %s\n", clients, where, validity, adminclient.JoinCommand(token.String()))
 	return nil
 }
 

@@ -14,7 +14,7 @@ import (
 	"kvd/internal/base/clock"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
-	"kvd/internal/pki"
+	"kvd/internal/pki/adminclient"
 	"kvd/internal/state/member"
 )
 
@@ -168,5 +168,5 @@ func (r *recovery) joinCommand(ctx context.Context) (string, error) {
 		}
 	}
 	token, err := r.data.createToken([]string{r.config.Advertise.Peer[0].Host}, max(2, len(r.others)))
-	return pki.JoinCommand(token.String()), err
+	return adminclient.JoinCommand(token.String()), err
 }

@@ -231,8 +231,13 @@ func (c *Config) rejectMisplacedCertAuth(root *yaml.Node) {
 	textOf := func(name string) string { return cmp.Or(c.Settings[name], new(Setting)).Text }
 	for _, p := range pairsOf(root) {
 		name := p.name()
-		isRequest := (name == "client-cert-auth" || name == "peer-client-cert-auth") && isOn(c.yaml11Bool(name, p.value.Value))
-		if !isRequest || isOn(textOf(name)) || textOf(strings.TrimSuffix(name, "client-cert-auth")+"trusted-ca-file") != "" {
+		side, isRequest := strings.CutSuffix(name, "trusted-ca-file")
+		if !isRequest {
+			side, isRequest = strings.CutSuffix(name, "client-cert-auth")
+			isRequest = isRequest && isOn(c.yaml11Bool(name, p.value.Value))
+		}
+		isRequired := isOn(textOf(side+"client-cert-auth")) || textOf(side+"trusted-ca-file") != ""
+		if !isRequest || p.value.Value == "" || side != "" && side != "peer-" || isRequired {
 			continue
 		}
 		for i := range c.Lost {

@@ -39,7 +39,7 @@ var errNotFlushed = errors.New("the logs were not fully written")
 // A member can produce audit records faster than the journal stores them, and logs them on
 // goroutines that must not block. A queue that is larger than backlogBytes is therefore congested
 // above that size, and the member delays new requests (see awaitDrain). If it stays congested for
-// drainTimeout, requests stop waiting until it has drained, so a dead output causes no outage.
+// drainTimeout, requests stop waiting until the output accepts a line, so a dead output causes no outage.
 type backlog struct {
 	capacity   int // in bytes
 	out        func(line []byte) error
@@ -201,10 +201,14 @@ func (b *backlog) wrote(n int, err error) (lost uint64) {
 	if err != nil {
 		b.dropLocked()
 	}
-	if b.drained != nil && b.bytes <= backlogBytes {
+	switch {
+	case b.drained == nil:
+	case b.bytes <= backlogBytes:
 		b.congested.Store(false)
 		close(b.drained)
 		b.drained = nil
+	case err == nil:
+		b.congested.Store(true)
 	}
 	if !b.stalled || b.bytes < b.capacity/2 {
 		b.stalled = false

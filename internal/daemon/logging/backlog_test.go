@@ -122,6 +122,24 @@ func TestDeadOutputDelaysCallersOncePerFailure(t *testing.T) {
 	})
 }
 
+func TestCallersWaitAgainOnceAStalledOutputResumes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := &reader{reads: make(chan bool)}
+		b := newBacklog(auditBacklogBytes, r.write, func(uint64) {})
+		for range 2 * backlogBytes / 1024 {
+			fmt.Fprintf(b, "%1023d\n", 1)
+		}
+		testkit.Must(t, b.awaitDrain(t.Context()))
+		r.reads <- true
+		synctest.Wait()
+		if !b.congested.Load() {
+			t.Error("callers do not wait, although the output works and is behind")
+		}
+		close(r.reads)
+		testkit.Must(t, b.close(closeTimeout))
+	})
+}
+
 func TestCloseWaitsForQueuedLinesUpToATimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := &reader{reads: make(chan bool)}

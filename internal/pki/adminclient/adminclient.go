@@ -109,3 +109,7 @@ func (c Client) RevokeJoinToken(id string) (revoked JoinToken, err error) {
 	err = c.Call(http.MethodDelete, "/invitations/"+url.PathEscape(id), nil, &revoked)
 	return revoked, err
 }
+
+// JoinCommand returns the shell command that joins a host with a token. Shells have echo built in, so
+// the token is not among the arguments of any process, where every user of the host could read it.
+func JoinCommand(token string) string { return "echo " + token + " | kvd cluster join -" }

@@ -82,6 +82,9 @@ func (k *unsavedKey) certify(
 	}
 	files.NotAfter = issued.NotAfter
 	files.Ports = issued.Ports
+	if slices.ContainsFunc(issued.Ports, func(p ClientPort) bool { return p.Unverifiable }) {
+		issued.Clients = withCertificatesOf(files.CA, issued.Clients) // The operator has appended that port's CA.
+	}
 	files.Unchanged = k.text == nil && holds(files.Cert, issued.Certificate) && holds(files.CA, issued.Clients)
 	if files.Unchanged {
 		return files, nil
@@ -91,6 +94,18 @@ func (k *unsavedKey) certify(
 		return nil, fileError(err)
 	}
 	return files, fileError(errors.Join(out.write("ca.crt", issued.Clients), out.write(user+".crt", issued.Certificate)))
+}
+
+// withCertificatesOf appends the certificates of a file to a PEM text that lacks their keys.
+func withCertificatesOf(path string, text []byte) []byte {
+	present, _ := pemfile.ReadCertificates(path) // none if the file does not exist yet
+	blocks := pemfile.Blocks(text)
+	for _, cert := range present {
+		if !slices.ContainsFunc(blocks, func(b *pem.Block) bool { return bytes.Contains(b.Bytes, cert.RawSubjectPublicKeyInfo) }) {
+			text = append(text, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert.Raw})...)
+		}
+	}
+	return text
 }
 
 // holds reports whether a file has the certificates in a PEM text. Their signatures may differ.
