@@ -60,7 +60,8 @@ can create join tokens. Signing and revoking require a member that holds the CA 
 }
 
 func showToken(p *program, i adminclient.JoinToken) error {
-	return p.printLine("Run this on the new host before %s:\n\n  %s\n", i.Expires.Local().Format(time.DateTime), adminclient.JoinCommand(i.Token))
+	return p.printLine("Run this on the new host before %s:\n\n  %s\n",
+		i.Expires.Local().Format(time.DateTime), adminclient.JoinCommand(i.Token))
 }
 
 func showJoinTokens(p *program, all []adminclient.JoinToken) error {

@@ -79,11 +79,8 @@ func (l *loader) warnAboutEtcdVariable(name, ours string, byVariable map[string]
 // result of a template or a shell that has lacked the secret.
 func (l *loader) missingPassword() string {
 	const option = "initial-root-password-file"
-	if from := l.config.Origin(option); l.config.Given(option) && l.config.Auth.RootPasswordFile == "" {
-		if from.Layer == FromFlag {
-			return from.Place + " is empty"
-		}
-		return option + " is empty"
+	if from := l.config.Origin(option); from.Layer == FromFlag && l.config.Auth.RootPasswordFile == "" {
+		return from.Place + " is empty"
 	}
 	// Bitnami's image takes an empty password together with this variable as a request for an open cluster.
 	allowsNone := slices.Contains([]string{"yes", "true", "1"}, strings.ToLower(l.getenv("ALLOW_NONE_AUTHENTICATION")))

@@ -86,8 +86,9 @@ func (m *Mirror) checkDeletion(source, destination *clientv3.GetResponse) error 
 		return fmt.Errorf("the destination has the source's cluster ID, and its prefix %q includes %q, so --extra-keys=delete "+
 			"would delete the source's keys; use another --dest-prefix", m.DestinationPrefix, m.Prefix)
 	case destination.Count > 2*source.Count: // More keys would be deleted than copied.
-		return fmt.Errorf("the source has only %d keys with the prefix %q, and the destination has %d, so the source may have lost its data; "+
-			"check --endpoints and --prefix, or delete the destination's keys with \"kvctl del\"", source.Count, m.Prefix, destination.Count)
+		return fmt.Errorf("the source has only %d keys with the prefix %q, and the destination has %d, "+
+			"so the source may have lost its data; check --endpoints and --prefix, or delete the destination's keys with \"kvctl del\"",
+			source.Count, m.Prefix, destination.Count)
 	}
 	return nil
 }

@@ -86,8 +86,8 @@ func (f creationFacts) decide() (decision, error) {
 	case f.membersErr != nil:
 		return d, f.membersErr
 	case hasOwnTLS && !hadBuiltinCA && f.isSingle && f.config.Advertise.Peer[0].Hostname() == "localhost":
-		return d, errors.New(`this member has its own certificates, so it must migrate to the built-in CA, but its peer URL is on localhost; ` +
-			`first set listen-peer-urls and initial-advertise-peer-urls to this host's address, ` +
+		return d, errors.New(`this member has its own certificates, so it must migrate to the built-in CA, ` +
+			`but its peer URL is on localhost; first set listen-peer-urls and initial-advertise-peer-urls to this host's address, ` +
 			`register that URL with "kvctl member update", and restart the member`)
 	case !f.isSingle || f.migrated || f.options.NewCA || hadBuiltinCA || hasOwnTLS:
 		d.route = routeMigrate
