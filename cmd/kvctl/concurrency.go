@@ -49,6 +49,9 @@ func (p *program) withLease(
 		return s.clusterError(cli.ExitError, err)
 	}
 	defer func() { // held.Close would wait a whole TTL for an unreachable cluster, however long that is.
+		if held.Ctx().Err() != nil { // The lease has ended, and another holder may have begun.
+			return
+		}
 		held.Orphan()
 		revoking, cancel := context.WithTimeout(context.Background(), min(s.Timeout, time.Duration(ttl)*time.Second))
 		defer cancel()

@@ -139,7 +139,7 @@ func (a *CA) advance(before *keys, waiting delay, survey func() usage, log *slog
 	clientsPending := len(r.Users)+len(r.Keys) > 0 || len(r.Clients) > 0 || len(r.Unknown) > 0
 	inGracePeriod := !r.Until.IsZero()
 	needed := clientsPending || inGracePeriod || before.clients[0].external
-	if needed && len(before.members) == 1 {
+	if needed && len(before.members) == 1 && !before.plain {
 		return nil
 	}
 	log.Info("all members have certificates from the new CA; the old CA is no longer trusted", "but-for-programs", needed)

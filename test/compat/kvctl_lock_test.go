@@ -69,11 +69,12 @@ func newJobShell(t *testing.T) keysShell {
 	return s
 }
 
-// The shell exits at once, and its program continues until it sees that.
+// The shell exits at once, and its program takes a while to clean up.
 func TestTerminatedKvctlHoldsItsLockUntilTheScriptsProgramExits(t *testing.T) {
 	t.Parallel()
 	s := newJobShell(t)
-	const program = `echo started >>log; while kill -0 $PPID; do sleep 0.1; done; sleep 1; "$KVCTL" get job/ --prefix --keys-only >>log; echo ended >>log`
+	const program = `trap 'sleep 1; "$KVCTL" get job/ --prefix --keys-only >>log; echo ended >>log; exit' TERM
+echo started >>log; while [ -e program.sh ]; do sleep 0.1; done`
 	testkit.Must(t, os.WriteFile(filepath.Join(s.dir, "program.sh"), []byte(program), 0o600))
 	holder := s.start(`lock job -- sh -c 'exec >/dev/null 2>&1; sh program.sh; true'`)
 	log := func() string {

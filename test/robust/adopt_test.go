@@ -11,6 +11,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -268,9 +269,16 @@ func TestClusterWithManualCertificatesAdoptsTheCAWhileServing(t *testing.T) {
 func TestSingleMemberWithManualCertificatesAdoptsTheCA(t *testing.T) {
 	t.Parallel()
 	lines, files := sharedCertificate(t)
-	hosts := newManualHosts(t, []string{"one"}, "https", lines...)
-	adopt(t, hosts)
-	checkClientsMigrate(t, hosts, files)
+	h := newManualHosts(t, []string{"one"}, "https", lines...)[0]
+	h.Stop()
+	testkit.Must(t, os.RemoveAll(h.DataFile("member")))
+	// The peer port is in plaintext, so the migration has no old CA to drop there.
+	config := regexp.MustCompile(`(?m)^peer-.*\n`).ReplaceAllString(testkit.Read(t, h.ConfigFile), "")
+	config = strings.ReplaceAll(config, "https://127.0.0.1:"+h.PeerPort, "http://127.0.0.1:"+h.PeerPort)
+	testkit.Must(t, os.WriteFile(h.ConfigFile, []byte(config), 0o600))
+	startHosts(h)
+	adopt(t, []*managed{h})
+	checkClientsMigrate(t, []*managed{h}, files)
 }
 
 func TestSingleMemberOnLocalhostIsToldHowToAdoptTheCA(t *testing.T) {
@@ -299,8 +307,15 @@ func TestRepeatedClientCertificateKeepsTheCAOfTheMembersCertificates(t *testing.
 	appended := testkit.Read(t, serverCA.CertFile)
 	testkit.Must(t, os.WriteFile(bundle, []byte(testkit.Read(t, bundle)+appended), 0o600))
 	testkit.Contains(t, hosts[0].MustKvctl("client-certificate", "app", "--dir="+dir), "up to date")
-	hosts[0].MustKvctl("client-certificate", "app", "--dir="+dir, "--ttl=100h")
-	testkit.Contains(t, testkit.Read(t, bundle), appended)
+
+	other := newManaged(t, "other")
+	other.KvdCluster("create")
+	retired := testkit.Read(t, other.DataFile("tls/clients.crt"))
+	testkit.Must(t, os.WriteFile(bundle, []byte(testkit.Read(t, bundle)+retired), 0o600))
+	hosts[0].MustKvctl("client-certificate", "app", "--dir="+dir)
+	if got := testkit.Read(t, bundle); !strings.Contains(got, appended) || strings.Contains(got, retired) {
+		t.Errorf("ca.crt must keep the appended CA, and no other built-in one:\n%s", got)
+	}
 }
 
 // checkClientsMigrate ends the rotation of a migrated cluster whose clients have the files in old.

@@ -81,21 +81,21 @@ func (g *generation) replicate(ctx context.Context) (err error) {
 	defer tick.Stop()
 	var requested time.Time // when a progress notification was requested; zero if none is outstanding
 	lastHeard := time.Now()
-	fail := func(err error) error { // The buffered events may be the only copy of the cluster's last writes.
-		return errors.Join(err, g.recorder.Flush(context.WithoutCancel(ctx), lastHeard))
+	end := func(err error) error { // The buffered events may be the only copy of the cluster's last writes.
+		last, cancel := context.WithTimeout(context.WithoutCancel(ctx), apiclient.RequestTimeout)
+		defer cancel()
+		return errors.Join(err, g.recorder.Flush(last, lastHeard))
 	}
 	for {
 		select {
 		case <-ctx.Done():
-			last, cancel := context.WithTimeout(context.WithoutCancel(ctx), apiclient.RequestTimeout)
-			defer cancel()
-			return g.recorder.Flush(last, lastHeard)
+			return end(nil)
 		case response, ok := <-events:
 			if err := response.Err(); err != nil || !ok {
-				return fail(fmt.Errorf("watch the cluster: %w", errors.Join(err, ctx.Err())))
+				return end(fmt.Errorf("watch the cluster: %w", errors.Join(err, ctx.Err())))
 			}
 			if !g.sameCluster(response.Header) {
-				return fail(errOtherCluster)
+				return end(errOtherCluster)
 			}
 			lastHeard = time.Now()
 			if err := g.addEvents(ctx, response.Events); err != nil {
@@ -117,7 +117,7 @@ func (g *generation) replicate(ctx context.Context) (err error) {
 			}
 			requested = time.Now()
 			if err := g.requestProgress(watching); err != nil {
-				return fail(err)
+				return end(err)
 			}
 		}
 	}

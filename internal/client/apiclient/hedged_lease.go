@@ -68,6 +68,8 @@ func (l HedgedLease) renew(ctx context.Context, id clientv3.LeaseID) {
 			}
 		case <-tick.C:
 			if stream == nil || time.Since(renewed) > l.TTL/2 {
+				// With two members, a lone renewal and its login would always reach the same ones.
+				singles.Go(renewOnce)
 				singles.Go(renewOnce)
 			}
 		}

@@ -117,7 +117,8 @@ func (r Runner) RunKvd(ctx context.Context, path string, args ...string) error {
 //
 // When held is canceled, RunUnderLock stops the command and its descendants. If this process is
 // killed, the command receives SIGTERM. The terminal delivers Ctrl-C to the command directly. SIGTERM
-// reaches only kvctl, so RunUnderLock forwards it, and then waits for the command's descendants too.
+// reaches only kvctl, so RunUnderLock forwards it. If the command then exits before its descendants, they are
+// terminated and awaited too.
 func (r Runner) RunUnderLock(held context.Context, command []string, key string, rev int64) error {
 	runtime.LockOSThread() // Pdeathsig fires when the thread that started the child exits.
 	defer runtime.UnlockOSThread()
@@ -135,17 +136,30 @@ func (r Runner) RunUnderLock(held context.Context, command []string, key string,
 	}
 	ended := make(chan error, 1)
 	go func() { ended <- cmd.Wait() }()
+	var tree processTree // as of the last SIGTERM
 	for {
 		select {
 		case err := <-ended:
+			if tree.root != nil {
+				terminateOrphans(held, tree)
+			}
 			return err
 		case <-terminated:
-			tree := treeOf(cmd.Process)
+			tree = treeOf(cmd.Process)
 			_ = cmd.Process.Signal(syscall.SIGTERM) // fails if the command has already exited
-			tree.await(held)
-			tree.stop(stopGrace) // Processes remain only if the lock was lost.
 		}
 	}
+}
+
+// terminateOrphans sends SIGTERM to what remains of a tree, and waits for it. The wait has a limit only after another
+// SIGTERM, or once the lock is lost.
+func terminateOrphans(held context.Context, tree processTree) {
+	patient, stop := signal.NotifyContext(held, syscall.SIGTERM)
+	defer stop()
+	tree.running.update(readProcesses())
+	tree.signal(syscall.SIGTERM)
+	tree.await(patient)
+	tree.stop(stopGrace)
 }
 
 // lockEnviron returns the environment for a command that runs under a lock. The variables are

@@ -66,7 +66,8 @@ func (f creationFacts) decide() (decision, error) {
 	d := decision{state: hoststate.Of(host), member: f.data.member}
 	hasOriginalKeys := f.hasKeys && !f.migrated
 	hadBuiltinCA := f.configured() && f.usesBuiltinCA()
-	hasOwnTLS := f.usesBuiltinCA() && f.config.ClientTLS.CertFile != "" // A conversion would cut off its clients.
+	// A conversion would cut off the clients that have certificates.
+	hasOwnMTLS := f.usesBuiltinCA() && f.config.ClientTLS.CertFile != "" && f.config.ClientTLS.ClientCertAuth
 	switch {
 	case hasOriginalKeys && f.options.NewCA:
 		return d, errors.New(`--new-authority: the cluster's CA is not lost, ` +
@@ -85,11 +86,11 @@ func (f creationFacts) decide() (decision, error) {
 		d.route = routeSetUp
 	case f.membersErr != nil:
 		return d, f.membersErr
-	case hasOwnTLS && !hadBuiltinCA && f.isSingle && f.config.Advertise.Peer[0].Hostname() == "localhost":
+	case hasOwnMTLS && !hadBuiltinCA && f.isSingle && f.config.Advertise.Peer[0].Hostname() == "localhost":
 		return d, errors.New(`this member has its own certificates, so it must migrate to the built-in CA, ` +
 			`but its peer URL is on localhost; first set listen-peer-urls and initial-advertise-peer-urls to this host's address, ` +
 			`register that URL with "kvctl member update", and restart the member`)
-	case !f.isSingle || f.migrated || f.options.NewCA || hadBuiltinCA || hasOwnTLS:
+	case !f.isSingle || f.migrated || f.options.NewCA || hadBuiltinCA || hasOwnMTLS:
 		d.route = routeMigrate
 		return d, errors.Join(f.checkRoleUnchanged()...)
 	default:

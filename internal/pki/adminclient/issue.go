@@ -96,12 +96,14 @@ func (k *unsavedKey) certify(
 	return files, fileError(errors.Join(out.write("ca.crt", issued.Clients), out.write(user+".crt", issued.Certificate)))
 }
 
-// withCertificatesOf appends the certificates of a file to a PEM text that lacks their keys.
+// withCertificatesOf appends the certificates of a file to a PEM text that lacks their keys. It omits earlier
+// built-in CAs, whose keys may have been stolen.
 func withCertificatesOf(path string, text []byte) []byte {
 	present, _ := pemfile.ReadCertificates(path) // none if the file does not exist yet
 	blocks := pemfile.Blocks(text)
 	for _, cert := range present {
-		if !slices.ContainsFunc(blocks, func(b *pem.Block) bool { return bytes.Contains(b.Bytes, cert.RawSubjectPublicKeyInfo) }) {
+		hasKey := func(b *pem.Block) bool { return bytes.Contains(b.Bytes, cert.RawSubjectPublicKeyInfo) }
+		if !slices.ContainsFunc(blocks, hasKey) && !strings.HasPrefix(cert.Subject.CommonName, "kvd clients ") {
 			text = append(text, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert.Raw})...)
 		}
 	}
