@@ -459,6 +459,20 @@ func TestARestoreReplacesARestoredMemberThatHasNeverStarted(t *testing.T) {
 	testkit.Contains(t, h.MustKvctl("get", "late"), "late")
 }
 
+func TestARestoreOfTheStateBeforeADeletionDoesNotTakeItForANewerWrite(t *testing.T) {
+	t.Parallel()
+	target := "file://" + t.TempDir()
+	h := newStaticHosts(t, nil, []string{"one"}, fmt.Sprintf("backup = [%q]", target))[0]
+	startHosts(h)
+	waitBackup(t, nil, target, h.putKey("app/key"))
+	h.MustKvctl("del", "app/key")
+	waitBackup(t, nil, target, h.putKey("late"))
+	h.Stop()
+	h.KvdCluster("recover", "--from="+target, "--before=deleted app/")
+	startHosts(h)
+	testkit.Contains(t, h.MustKvctl("get", "app/key"), "app/key")
+}
+
 func TestARestoreOfANamedGenerationStopsAtNewerWrites(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()

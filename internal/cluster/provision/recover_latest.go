@@ -130,7 +130,8 @@ func (r *restoration) findNewerData(ctx context.Context, f recoveryFacts) (newes
 // hasNewerWAL reports whether the local WAL has writes that the source lacks. The database may lack them too, after
 // a crash or without quorum.
 func (r *restoration) hasNewerWAL(l localState) bool {
-	if l.cluster != r.fetched.Cluster || l.damage != nil || r.contents.Log == (peer.LogEnd{}) {
+	isEnd := r.contents.Revision >= r.fetched.LatestRevision // A search for a change gives up the writes after it.
+	if l.cluster != r.fetched.Cluster || l.damage != nil || r.contents.Log == (peer.LogEnd{}) || !isEnd {
 		return false
 	}
 	found, _ := r.data.layout.Paths().HasWriteAfter(r.contents.Log) // A torn end was never acknowledged.
