@@ -80,6 +80,6 @@ func TestAnyMemberRevokesAUserThroughTheReachableSigners(t *testing.T) {
 		}
 		f.cutOff("one", "two", "three")
 		_, err := fleet.RevokeUser(t.Context(), nil, f.all, "other")
-		wantError(t, err, "no member with the CA keys")
+		wantError(t, err, "no member that has the CA keys")
 	})
 }
