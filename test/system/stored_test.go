@@ -17,8 +17,10 @@ func TestAHostWithStoredSettingsServesAfterAnUpgrade(t *testing.T) {
 	t.Parallel()
 	h := newHost(t, "stored")
 	h.installAndRun("kvd cluster create --address=127.0.0.1")
-	h.run("kvctl put greeting hello && kvctl client-certificate root --dir=/root/tls && systemctl stop kvd")
-	h.run("rm -r /etc/kvd/kvd.toml.d /var/lib/kvd-rejoin /var/lib/kvd/member/kvd/peer-urls.json && rm -rf " + dropInDir)
+	h.run("kvctl put greeting hello && kvctl client-certificate root --dir=/root/tls")
+	const peerURLs = "/var/lib/kvd/member/kvd/peer-urls.json" // written in the background, some seconds after the start
+	h.waitFor("test -e "+peerURLs+" && echo written", "written")
+	h.run("systemctl stop kvd && rm -r /etc/kvd/kvd.toml.d /var/lib/kvd-rejoin " + peerURLs + " && rm -rf " + dropInDir)
 	h.writeStored(configFile, "kvd.toml")
 	h.writeStored(dropInDir+"/needs-kvd-1.12.conf", "variable.conf")
 	h.run("dpkg -i " + fixtures(t).deb + " && systemctl start kvd")
