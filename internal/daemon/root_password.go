@@ -24,12 +24,13 @@ import (
 // authentication. A member publishes itself only after them, and serves no client until its data includes
 // its own publication, so no client sees the state in between. The next command follows from the
 // replicated state alone, so any member can continue after a crash, and the first password in the log wins.
+// A member that lacks the option waits for the publications of a quorum, and so for any member of it that has the option.
 
 const rootPasswordOption = "initial-root-password-file"
 
 // nextAuthCommand returns the command that brings a new cluster closer to authentication. It returns nil once
 // authentication has been enabled, so it never undoes "auth disable". Keys, users and roles do not matter,
-// because any client can write them at an initial member that lacks the option.
+// because any client can write them while a quorum of the initial members runs without the option.
 func nextAuthCommand(v *state.View, hash []byte) *state.Request {
 	roles, exists := v.Users.RolesOf(auth.Root)
 	switch {
@@ -138,6 +139,25 @@ func (m *memberRole) enableAuth(ctx context.Context, hash []byte) error {
 		}
 		if err != nil && !errors.Is(err, auth.ErrUserExists) {
 			return err
+		}
+	}
+}
+
+// awaitPublishedQuorum delays the first start of a member until a quorum of the voters has published itself.
+// Those voters are running, because they have committed this member's publication.
+func (m *memberRole) awaitPublishedQuorum(ctx context.Context) error {
+	if !m.opened.Bootstrapping {
+		return nil
+	}
+	for {
+		changed := m.replica.MetadataChanged()
+		if member.FormQuorum(m.replica.View().Members.Members(), member.Member.HasRun) {
+			return nil
+		}
+		select {
+		case <-changed:
+		case <-ctx.Done():
+			return ctx.Err()
 		}
 	}
 }

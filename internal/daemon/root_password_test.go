@@ -129,6 +129,19 @@ func TestMembersAgreeOnOneRootPassword(t *testing.T) {
 	}
 }
 
+func TestInitialMemberWithoutTheOptionNeverServesAnonymousClients(t *testing.T) {
+	t.Parallel()
+	for name, timeouts := range map[string][2]string{"it leads": {"500", "10000"}, "it follows": {"10000", "500"}} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			h := newThreeHosts(t)
+			// The high cost delays the other member, so that this one publishes itself first.
+			h.run(t, 1, append(passwordFlags(t, "secret"), "--bcrypt-cost=11", "--election-timeout="+timeouts[1])...)
+			requireSecured(t, h.run(t, 0, "--election-timeout="+timeouts[0]))
+		})
+	}
+}
+
 func TestLateInitialMemberSecuresAClusterThatNeverHadAuthentication(t *testing.T) {
 	t.Parallel()
 	t.Run("the others lack the option", func(t *testing.T) {
