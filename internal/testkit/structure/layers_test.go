@@ -22,7 +22,7 @@ var layers = []layer{
 		base/prose base/roff base/table base/bounded < base/textfile < base/pemfile < base/terminal < base/shell < base/terminal/progress
 		base/bytesize base/threshold base/userpath base/wire
 		cluster/kvhash cluster/procedure cluster/quorum doctor/notice doctor/symptom storage/entries storage/vfs
-		cluster/hoststate pki/clientcert state/watch/eager transport/localhost transport/srv`},
+		backup/keyhistory cluster/hoststate pki/clientcert state/watch/eager transport/localhost transport/srv`},
 	{"I/O", `api/credential cluster/restart/rolling daemon/logging daemon/memlimit storage/datadir storage/store storage/wal
 		transport/httpproxy transport/listen transport/http2 < transport/rpc`},
 	{"model", `state/auth state/lease state/member state/mvcc`},
