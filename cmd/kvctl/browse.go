@@ -126,11 +126,15 @@ func (p *program) keyCommand(cmd *cobra.Command, minArgs int, run func(args []st
 	cmd.GroupID = cmp.Or(cmd.GroupID, groupKV)
 	cmd.Run = p.run(func(_ *program, _ *cobra.Command, args []string) error {
 		if len(args) < minArgs {
-			return cli.Failf(cli.ExitBadArgs, "an argument is missing; usage: kvctl %s", cmd.Use)
+			return missingArgument(cmd)
 		}
 		return run(args)
 	})
 	return cmd
+}
+
+func missingArgument(cmd *cobra.Command) error {
+	return cli.Failf(cli.ExitBadArgs, "an argument is missing; usage: kvctl %s", cmd.Use)
 }
 
 // lineView is a result that is printed as soon as it is found: as text, or as one line of JSON.
@@ -150,11 +154,13 @@ func newLsCommand(p *program) *cobra.Command {
 grouped into a folder, which is shown with its key count and total size. Sizes include
 the key names. To compute them, kvctl reads all values below the prefix.`,
 	}
+	var from backupOptions
+	from.bind(cmd)
 	tree := cmd.Flags().Bool("tree", false, "list all levels as an indented tree")
 	separator := cmd.Flags().String("separator", "/", "separator between the components of a key (empty for a flat list)")
 	return p.keyCommand(cmd, 0, func(args []string) error {
 		q := browse.ListRequest{Prefix: browse.Key(optionalPrefix(args)), Separator: browse.Key(*separator)}
-		return p.scanKeys(cmd, "kvctl ls PREFIX", func(ctx context.Context, c keys.Cluster) error {
+		return p.readKeys(cmd, &from, "kvctl ls PREFIX", func(ctx context.Context, c keys.Cluster) error {
 			parts, err := p.readable(ctx, c, string(q.Prefix))
 			if err != nil {
 				return err
@@ -175,7 +181,7 @@ the key names. To compute them, kvctl reads all values below the prefix.`,
 				}
 				return p.print(lineView{fmt.Sprintf("%14s %9s  %s\n", count, prose.Bytes(int64(e.Bytes)), browse.Escape(string(e.Key))), e})
 			})
-		}, lineView{})
+		})
 	})
 }
 
@@ -188,6 +194,8 @@ All keys are read at one revision. Like grep, find exits with 1 if nothing match
 		Example: `  kvctl find web-0
   kvctl find --prefix app/ --values --regexp 'port: 80(80)?\b'`,
 	}
+	var from backupOptions
+	from.bind(cmd)
 	var q browse.SearchRequest
 	fs := cmd.Flags()
 	prefix := fs.String("prefix", "", "search only the keys with this prefix")
@@ -201,7 +209,7 @@ All keys are read at one revision. Like grep, find exits with 1 if nothing match
 			return cli.Fail(cli.ExitBadArgs, err)
 		}
 		found := false
-		err := p.scanKeys(cmd, "kvctl find --prefix PREFIX PATTERN", func(ctx context.Context, c keys.Cluster) error {
+		err := p.readKeys(cmd, &from, "kvctl find --prefix PREFIX PATTERN", func(ctx context.Context, c keys.Cluster) error {
 			parts, err := p.readable(ctx, c, *prefix)
 			if err != nil {
 				return err
@@ -210,7 +218,7 @@ All keys are read at one revision. Like grep, find exits with 1 if nothing match
 				found = true
 				return p.print(lineView{browse.Escape(key) + "\n", map[string]browse.Key{"key": browse.Key(key)}})
 			})
-		}, lineView{})
+		})
 		if err != nil || found {
 			return withExitCode(exitSearchFailed, err)
 		}
@@ -228,12 +236,21 @@ func newHistoryCommand(p *program) *cobra.Command {
 		Long: `Lists the versions and deletions of a key since the last compaction, oldest first, with
 the revision, the size of the key and value, and the beginning of the value. "kvctl get --rev"
 reads a whole version. A version that is older than the last compaction is listed with the
-revision of the compaction, at which it can still be read.`,
+revision of the compaction, at which it can still be read.
+
+With --backup, the list has the time and the user of each change and the cause of each
+deletion, and reaches back as far as the backup does. It ends at --at.`,
 		Example: `  kvctl history app/color --diff
+  kvctl history app/color --backup s3://backups/kvd
   kvctl get app/color --rev 2 --raw >old && kvctl put app/color --file old`,
 	}
+	var from backupOptions
+	from.bind(cmd)
 	diff := cmd.Flags().Bool("diff", false, "show how each version differs from the previous one")
 	return p.keyCommand(cmd, 1, func(args []string) error {
+		if from.wanted(cmd) {
+			return runHistoryFromBackup(p, cmd, &from, args[0], *diff)
+		}
 		return p.withKeys(cmd, func(ctx context.Context, c keys.Cluster) error {
 			var previous *mvccpb.KeyValue
 			history, err := c.History(ctx, args[0], func(e *mvccpb.Event, readable int64) error {

@@ -26,7 +26,7 @@ func (p *program) runKvd(ctx context.Context, in io.Reader, out io.Writer, args 
 		return cli.Failf(cli.ExitError, "this command requires the kvd binary, which is not in kvctl's directory or in PATH: %w", err)
 	}
 	err = subprocess.Runner{Environ: p.environ, In: in, Out: out, Errs: p.errs}.RunKvd(ctx, kvd, args...)
-	if ended, ok := errors.AsType[*exec.ExitError](err); ok {
+	if ended, ok := errors.AsType[*exec.ExitError](err); ok && (ended.Exited() || ctx.Err() != nil) {
 		return &cli.Error{Code: max(ended.ExitCode(), cli.ExitError)} // kvd has already printed the error
 	}
 	if err != nil {

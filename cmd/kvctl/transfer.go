@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -29,12 +28,15 @@ func newExportCommand(p *program) *cobra.Command {
 		Use:   "export [options] <prefix>",
 		Short: "Writes the keys with a prefix as JSON Lines",
 		Long: `Writes the keys with a prefix to standard output, at one revision, with the remaining
-TTLs of their leases. The prefix '' selects all keys. "kvctl import" reads the output.`,
+TTLs of their leases. The prefix '' selects all keys. "kvctl import" reads the output.
+A backup does not have the remaining TTLs, so with --backup, each lease has its full TTL.`,
 		Example: "  kvctl export app/ > app.jsonl",
 	}
+	var from backupOptions
+	from.bind(cmd)
 	revision := cmd.Flags().Int64("rev", 0, "revision to read at (0 for the current revision)")
 	return p.keyCommand(cmd, 1, func(args []string) error {
-		return p.scanKeys(cmd, "kvctl export PREFIX", func(ctx context.Context, c keys.Cluster) error {
+		return p.readKeys(cmd, &from, "kvctl export PREFIX", func(ctx context.Context, c keys.Cluster) error {
 			if terminal.IsTerminal(p.out) {
 				c.Progress = nil
 			}
@@ -52,7 +54,7 @@ TTLs of their leases. The prefix '' selects all keys. "kvctl import" reads the o
 				}
 			}
 			return err
-		}, lineView{})
+		})
 	})
 }
 
@@ -197,162 +199,6 @@ func runImport(ctx context.Context, p *program, c keys.Cluster, f *keys.File, o 
 func differenceLine(d keys.Difference) string {
 	marks := map[string]string{keys.Removed: "- ", keys.Added: "+ ", keys.Changed: "~ "}
 	return marks[d.Change] + browse.Escape(string(d.Key)) + "\n"
-}
-
-// diffOptions holds the flags of "diff".
-type diffOptions struct {
-	sides       [2]keys.Side
-	values      bool
-	endpoints   []string
-	destination mirrorOptions
-}
-
-func newDiffCommand(p *program) *cobra.Command {
-	cmd := &cobra.Command{
-		Use:   "diff [options] <a> <b>",
-		Short: "Compares prefixes, revisions, clusters or export files",
-		Long: `Compares two sets of keys. Each argument is a prefix, or file:PATH for a file that
-"kvctl import" can read. Keys are matched by what follows the prefix. The output marks a key
-with - if only <a> has it, + if only <b> has it, and ~ if its values differ.
-
-An export has the prefix that was exported, and another file has the prefix of the other side.
-To give a file its own prefix, which may be empty, write file:PATH:PREFIX.
-
-The exit code is 0 if there are no differences, 1 if there are, and 2 after an error. It is
-an error if a file has keys and the prefix selects none of them. Two empty prefixes are
-equal, unless one could be a missing file. To rule that out, write PREFIX/ or prefix:PREFIX.`,
-		Example: `  kvctl diff staging/ production/ --values
-  kvctl diff app/ app/ --rev 1200
-  kvctl diff file:app.jsonl app/
-  kvctl diff file:consul.json:cfg/ prod/cfg/
-  kvctl diff '' '' --dest-endpoints http://10.1.0.1:2379`,
-	}
-	var o diffOptions
-	fs := cmd.Flags()
-	fs.BoolVar(&o.values, "values", false, "also show how the values differ")
-	fs.Int64Var(&o.sides[0].Revision, "rev", 0, "revision to read <a> at (0 for the current revision)")
-	fs.Int64Var(&o.sides[1].Revision, "dest-rev", 0, "revision to read <b> at (0 for the current revision)")
-	fs.StringSliceVar(&o.endpoints, "dest-endpoints", nil, "endpoints of a second cluster (the destination) from which to read <b>")
-	o.destination.bindCredentials(fs)
-	differs := false
-	p.keyCommand(cmd, 2, func(args []string) error {
-		err := runDiff(p, cmd, args, &o, func(d keys.Difference) error {
-			differs = true
-			text := differenceLine(d)
-			if o.values {
-				text += keys.DiffValues([]byte(d.Old), []byte(d.New))
-			}
-			return p.print(lineView{text, d})
-		})
-		if errors.Is(err, keys.ErrBothEmpty) {
-			return p.checkEmptySides(args, o.sides)
-		}
-		return err
-	})
-	run := cmd.Run
-	cmd.Run = func(cmd *cobra.Command, args []string) {
-		run(cmd, args)
-		p.outcome = withExitCode(exitSearchFailed, p.outcome)
-		if p.outcome == nil && differs {
-			p.outcome = &cli.Error{Code: cli.ExitError}
-		}
-	}
-	return cmd
-}
-
-func runDiff(p *program, cmd *cobra.Command, args []string, o *diffOptions, visit func(keys.Difference) error) error {
-	p.expectSides(args)
-	s, err := p.prepareForData(cmd, lineView{})
-	if err != nil {
-		return err
-	}
-	destinationFlags := []string{"dest-endpoints", "dest-user", "dest-password", "dest-cacert", "dest-cert", "dest-key"}
-	if len(o.endpoints) == 0 && slices.ContainsFunc(destinationFlags, cmd.Flags().Changed) {
-		return errors.New("--dest-endpoints is empty or missing, so there is no destination to compare with; " +
-			"check for an unset shell variable")
-	}
-	for i, arg := range args {
-		side := &o.sides[i]
-		if side.Revision < 0 {
-			return fmt.Errorf("%d is not a revision", side.Revision)
-		}
-		name, isFile := strings.CutPrefix(arg, "file:")
-		if info, err := os.Stat(arg); !isFile && err == nil && !info.IsDir() {
-			return fmt.Errorf("%q could be a file or a prefix; write file:%[2]s or prefix:%[2]s", arg, shell.Quote(arg))
-		}
-		if !isFile {
-			side.Prefix = strings.TrimPrefix(arg, "prefix:")
-			continue
-		}
-		if side.Revision != 0 || i == 1 && len(o.endpoints) > 0 {
-			return fmt.Errorf("%s is a file, so it has no revision or endpoints to select", name)
-		}
-		name, side.Prefix, side.Exact = cutFilePrefix(name)
-		side.File, err = p.load(name, keys.Rename{})
-		if err != nil {
-			return err
-		}
-		defer side.File.Close()
-		if !side.Exact {
-			side.Prefix = side.File.Prefix
-		}
-	}
-	a, b := o.sides[0], o.sides[1]
-	return s.withKeys(func(ctx context.Context, c keys.Cluster) error {
-		a.Cluster, b.Cluster = c, c
-		if a.File == nil {
-			b.Cluster.Progress = nil
-		}
-		if len(o.endpoints) == 0 {
-			return keys.Diff(ctx, a, b, visit)
-		}
-		user, err := p.login(o.destination.user, o.destination.password, "Destination Password: ")
-		if err != nil {
-			return err
-		}
-		return s.newDestination(o.endpoints, user, &o.destination).withKeys(func(ctx context.Context, other keys.Cluster) error {
-			a.Cluster.Progress = nil
-			b.Cluster = other
-			return keys.Diff(ctx, a, b, visit)
-		})
-	})
-}
-
-// expectSides calls expectFile for the files among the arguments of "diff".
-func (p *program) expectSides(args []string) {
-	for _, arg := range args {
-		if name, isFile := strings.CutPrefix(arg, "file:"); isFile {
-			name, _, _ = cutFilePrefix(name)
-			p.expectFile(name)
-		}
-	}
-}
-
-// checkEmptySides returns an error if two sides are both empty because one is the wrong file, or may be a
-// missing file whose name was taken for a prefix.
-func (p *program) checkEmptySides(args []string, sides [2]keys.Side) error {
-	areDifferentPrefixes := sides[0].File == nil && sides[1].File == nil && sides[0].Prefix != sides[1].Prefix
-	for i, side := range sides {
-		mayBeFileName := args[i] == side.Prefix && args[i] != "" && !strings.HasSuffix(args[i], "/")
-		if side.File != nil {
-			if err := side.File.CheckContent(args[i]); err != nil {
-				return err
-			}
-		} else if areDifferentPrefixes && mayBeFileName {
-			return fmt.Errorf("nothing to compare: %q is neither a file nor the prefix of any key; "+
-				"write file:PATH for a file, or prefix:%s for an empty prefix", args[i], shell.Quote(args[i]))
-		}
-	}
-	p.printHint("the sides are equal because neither has any key")
-	return nil
-}
-
-// cutFilePrefix splits PATH:PREFIX, unless all of it is the name of a file.
-func cutFilePrefix(arg string) (path, prefix string, found bool) {
-	if _, err := os.Stat(arg); err == nil {
-		return arg, "", false
-	}
-	return strings.Cut(arg, ":")
 }
 
 func newEditCommand(p *program) *cobra.Command {

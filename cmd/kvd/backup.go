@@ -22,7 +22,8 @@ func newBackupCommand(t *tool) *cobra.Command {
 		Short: "Lists, verifies and runs continuous backups",
 	}
 	t.addFileFlags(group)
-	group.AddCommand(newBackupListCommand(t), newBackupVerifyCommand(t), newBackupRunCommand(t), newBackupReadCommand(t))
+	group.AddCommand(newBackupListCommand(t), newBackupVerifyCommand(t), newBackupRunCommand(t))
+	group.AddCommand(newBackupReadCommand(t), newBackupHistoryCommand(t))
 	return group
 }
 

@@ -29,11 +29,13 @@ type pointInTimeFlags struct {
 	before     string
 	generation string
 	keyFile    string
+
+	parsedAt backup.PointInTime // parsed only once, so that a relative time does not move
 }
 
 func (f *pointInTimeFlags) add(flags *pflag.FlagSet) {
 	flags.StringVar(&f.at, "at", "",
-		"Point in time, such as 2026-12-18T14:03:00Z or the value that an earlier run printed (default: the newest)")
+		"Point in time, such as 2026-12-18T14:03:00Z, '2h ago' or the value that an earlier run printed (default: the newest)")
 	flags.Int64Var(&f.revision, "revision", 0, "Use the point in time just after this revision was written")
 	flags.StringVar(&f.before, "before", "", "Use the point in time just before an event: 'deleted KEY' or "+
 		"'changed KEY'. A KEY that ends in / or * is a prefix. The search goes back from --at, or from the newest state")
@@ -56,7 +58,11 @@ func (f *pointInTimeFlags) goal() (backup.PointInTime, error) {
 	case f.at == "":
 		return backup.PointInTime{Revision: f.revision, Generation: f.generation}, nil
 	}
-	goal, err := backup.ParsePointInTime(f.at)
+	var err error
+	if f.parsedAt == (backup.PointInTime{}) {
+		f.parsedAt, err = backup.ParsePointInTime(f.at)
+	}
+	goal := f.parsedAt
 	// the number may also be a date without hyphens
 	if _, number := strconv.ParseInt(f.at, 10, 64); err != nil && number == nil {
 		err = fmt.Errorf("%w; to select a revision, use --revision", err)
@@ -280,6 +286,7 @@ func (f *pointInTimeFlags) read(
 ) error {
 	dir := restore.TempDir()
 	reader := restore.NewReader(h, dir)
+	reader.OnePoint = f.before == ""
 	reader.Progress = progress
 	defer reader.Close() //nolint:errcheck // the database is discarded
 	defer restore.TuneGC()()

@@ -1,67 +1,117 @@
 package main
 
 import (
+	"bufio"
 	"context"
+	"encoding/json"
 	"fmt"
+	"net"
+	"os"
 	"strconv"
 
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/backup"
+	"kvd/internal/backup/keyhistory"
 	"kvd/internal/backup/restore"
 	"kvd/internal/base/bounded"
 )
 
-// newBackupReadCommand returns the hidden command that "kvctl get --backup" runs. It reads a
-// RangeRequest from standard input and writes the RangeResponse to standard output, both in
-// protobuf encoding.
-func newBackupReadCommand(t *tool) *cobra.Command {
+// backupReader is the work of a hidden command that reads a backup for kvctl or the web UI.
+type backupReader func(ctx context.Context, point *pointInTimeFlags, h *backup.History, progress restore.Progress) error
+
+// newBackupReaderCommand returns such a command. As in kvctl, its --at also takes a revision.
+func newBackupReaderCommand(t *tool, name, short string, read backupReader) *cobra.Command {
 	point := &pointInTimeFlags{}
 	cmd := &cobra.Command{
-		Use:    "read <target>",
-		Short:  "Serves a range request from a backup for kvctl",
-		Hidden: true,
-		Args:   cobra.ExactArgs(1),
+		Use: name + " <target>", Short: short, Hidden: true, Args: cobra.ExactArgs(1),
 		Run: t.run(func(_ *cobra.Command, args []string) error {
+			if revision, err := strconv.ParseInt(point.at, 10, 64); err == nil {
+				if revision < 1 {
+					return cli.Failf(cli.ExitBadArgs, "--at=%s: a revision must be at least 1", point.at)
+				}
+				point.at = ""
+				point.revision = revision
+			}
+			o, err := t.fileOptions()
+			if err != nil {
+				return err
+			}
 			ctx, stop := cli.InterruptContext()
 			defer stop()
-			return runBackupRead(ctx, t, point, args[0])
+			h, err := point.list(ctx, args[0])
+			if err != nil {
+				return err
+			}
+			return read(ctx, point, h, o.Progress)
 		}),
 	}
 	point.add(cmd.Flags())
 	return cmd
 }
 
-func runBackupRead(ctx context.Context, t *tool, point *pointInTimeFlags, target string) error {
-	if revision, err := strconv.ParseInt(point.at, 10, 64); err == nil {
-		if revision < 1 {
-			return cli.Failf(cli.ExitBadArgs, "--at=%s: a revision must be at least 1", point.at)
+// newBackupReadCommand returns the command behind kvctl's --backup. Its standard input is one end of
+// a socket pair. It restores the backup, prints a line, and then serves gRPC on that socket.
+func newBackupReadCommand(t *tool) *cobra.Command {
+	return newBackupReaderCommand(t, "read", "Serves the keys of a backup to kvctl",
+		func(ctx context.Context, point *pointInTimeFlags, h *backup.History, progress restore.Progress) error {
+			socket, _ := t.in.(*os.File)
+			conn, err := net.FileConn(socket)
+			if err != nil {
+				return fmt.Errorf("standard input is not a socket; kvctl and kvd must have the same version: %w", err)
+			}
+			defer conn.Close()
+			return point.read(ctx, t, h, progress, func(past *pastDatabase) error {
+				if err := t.write("ready\n"); err != nil {
+					return err
+				}
+				return past.Serve(ctx, conn)
+			})
+		})
+}
+
+// newBackupHistoryCommand returns the command that package keyhistory describes.
+func newBackupHistoryCommand(t *tool) *cobra.Command {
+	var q restore.HistoryQuery
+	cmd := newBackupReaderCommand(t, "history", "Prints the history of the key on standard input for kvctl and the web UI",
+		func(ctx context.Context, point *pointInTimeFlags, h *backup.History, progress restore.Progress) (err error) {
+			q.Key, err = untilDone(ctx, func() ([]byte, error) { return bounded.ReadAll(t.in, bounded.FileBytes) })
+			if err != nil {
+				return fmt.Errorf("read the key: %w", err)
+			}
+			if len(q.Key) == 0 {
+				return cli.Failf(cli.ExitBadArgs, "the key is empty")
+			}
+			return printKeyHistory(ctx, t, point, h, progress, q)
+		})
+	cmd.Flags().IntVar(&q.Limit, "limit", 0, "Print only this many of the newest lines")
+	cmd.Flags().BoolVar(&q.NoValues, "no-values", false, "Omit the values")
+	return cmd
+}
+
+func printKeyHistory(
+	ctx context.Context, t *tool, point *pointInTimeFlags, h *backup.History, progress restore.Progress, q restore.HistoryQuery,
+) (err error) {
+	dir := restore.TempDir()
+	reader := restore.NewReader(h, dir)
+	reader.Progress = progress
+	defer reader.Close() //nolint:errcheck // the database is discarded
+	defer restore.TuneGC()()
+	defer reportSkipped(t.errs, h)
+	if q.Until, _, err = point.find(ctx, t, h, reader); err != nil {
+		return err
+	}
+	out := bufio.NewWriterSize(t.out, 64<<10)
+	encoder := json.NewEncoder(out)
+	err = reader.KeyHistory(ctx, q, func(line keyhistory.Line) error {
+		if err := ctx.Err(); err != nil {
+			return err
 		}
-		point.at = ""
-		point.revision = revision
-	}
-	request, err := untilDone(ctx, func() ([]byte, error) { return bounded.ReadAll(t.in, bounded.FileBytes) })
-	if err != nil {
-		return fmt.Errorf("read the request: %w", err)
-	}
-	o, err := t.fileOptions()
-	if err != nil {
-		return err
-	}
-	history, err := point.list(ctx, target)
-	if err != nil {
-		return err
-	}
-	var response []byte
-	err = point.read(ctx, t, history, o.Progress, func(past *pastDatabase) (err error) {
-		response, err = restore.ServeRange(past.Database, request)
-		return err
+		return encoder.Encode(line)
 	})
 	if err != nil {
-		return err
+		return restore.ExplainTempSpace(err, dir)
 	}
-	if _, err := t.out.Write(response); err != nil {
-		return &cli.Error{Code: cli.ExitIO, Err: err}
-	}
-	return nil
+	return out.Flush()
 }

@@ -51,16 +51,6 @@ type Header struct {
 // Writer returns the cluster that wrote the object. All objects of a generation have the same writer.
 func (h *Header) Writer() string { return cmp.Or(h.Successor, h.Cluster) }
 
-// TimeOf returns the earliest time at which the entry at index is known to have been applied.
-func (h *Header) TimeOf(obj Object, index uint64) time.Time {
-	for _, m := range h.Timestamps {
-		if m.Index >= index {
-			return m.Time
-		}
-	}
-	return obj.Time
-}
-
 // Timestamp records the last applied entry at a given time, by the writer's clock.
 type Timestamp struct {
 	Time     time.Time `json:"time"`

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -19,7 +20,8 @@ type PointInTime struct {
 	Index      uint64    // the state just after this entry; requires Generation
 }
 
-// ParsePointInTime parses an RFC 3339 time, a local time as kvd prints it, or GENERATION/INDEX.
+// ParsePointInTime parses an RFC 3339 time, a local time as kvd prints it, a relative time such as
+// "2h ago", or GENERATION/INDEX. After an error, it returns the zero value.
 func ParsePointInTime(text string) (PointInTime, error) {
 	if generation, index, ok := strings.Cut(text, "/"); ok {
 		n, err := strconv.ParseUint(index, 10, 64)
@@ -28,14 +30,43 @@ func ParsePointInTime(text string) (PointInTime, error) {
 		}
 	}
 	if at, err := time.ParseInLocation(time.DateTime, text, time.Local); err == nil && !at.IsZero() {
-		return PointInTime{Time: at}, checkUnambiguous(at)
+		if err := checkUnambiguous(at); err != nil {
+			return PointInTime{}, err
+		}
+		return PointInTime{Time: at}, nil
+	}
+	if age, ok := parseAge(text); ok {
+		return PointInTime{Time: time.Now().Add(-age).UTC().Truncate(time.Millisecond)}, nil
 	}
 	at, err := time.Parse(time.RFC3339Nano, text)
 	if err != nil || at.IsZero() {
 		return PointInTime{}, fmt.Errorf("%q is not a valid time; "+
-			"use a form such as 2026-12-18T14:03:00Z or 2026-12-18T15:03:00+01:00, or '2026-12-18 15:03:00' for local time", text)
+			"use a form such as 2026-12-18T14:03:00Z or 2026-12-18T15:03:00+01:00, '2026-12-18 15:03:00' for local time, "+
+			"or '2h ago' with the units s, m, h, d and w", text)
 	}
 	return PointInTime{Time: at}, nil
+}
+
+// parseAge parses a relative time such as "2h ago", "1h30m ago" or "3 days ago". A day has 24 hours.
+func parseAge(text string) (age time.Duration, ok bool) {
+	const maxAge = 100 * 365 * 24 * time.Hour // far from an overflow
+	units := map[byte]time.Duration{'s': time.Second, 'm': time.Minute, 'h': time.Hour, 'd': 24 * time.Hour, 'w': 7 * 24 * time.Hour}
+	term := regexp.MustCompile(`^(\d+(?:\.\d+)?) *(seconds?|secs?|minutes?|mins?|hours?|days?|weeks?|[smhdw]) *`)
+	rest, ok := strings.CutSuffix(strings.TrimSpace(text), " ago")
+	for ok && rest != "" {
+		match := term.FindStringSubmatch(rest)
+		if match == nil {
+			return 0, false
+		}
+		number, err := strconv.ParseFloat(match[1], 64)
+		part := number * float64(units[match[2][0]])
+		if err != nil || part > float64(maxAge-age) {
+			return 0, false
+		}
+		age += time.Duration(part)
+		rest = rest[len(match[0]):]
+	}
+	return age, ok
 }
 
 // checkUnambiguous returns an error if the clock shows a time twice, as at the end of daylight saving time.

@@ -224,6 +224,9 @@ func (m *Machine) Sweep(limit, maxRows int) (more bool) {
 // another goroutine and then passes it to FinishHash.
 func (m *Machine) PendingHash() *mvcc.CompactionHasher { return m.keys.PendingHash() }
 
+// SkipHash lets Sweep proceed without the hash of the last compaction. A member must not call it.
+func (m *Machine) SkipHash() { m.keys.SkipHash() }
+
 // FinishHash stores a completed hash.
 func (m *Machine) FinishHash(h *mvcc.CompactionHasher) { m.keys.FinishHash(h) }
 

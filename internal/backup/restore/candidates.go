@@ -44,7 +44,7 @@ type changes struct {
 	recent     recentKeys
 }
 
-// observe records the matching events of one entry. It has the signature of an observer.
+// observe records the matching events of one entry.
 func (c *changes) observe(index uint64, at time.Time, events []*mvcc.Event) {
 	var all Match
 	var next step

@@ -22,7 +22,8 @@ type Plan struct {
 	Index    uint64 // index of the last entry to apply
 	Revision int64  // if not 0, stop at the entry that creates this revision
 
-	history *backup.History
+	history  *backup.History
+	needsLog bool // the caller observes the entries, so no later snapshot may replace Snapshot
 }
 
 // maxListings limits how many times a generation is listed for one plan, in case the leader keeps
@@ -175,7 +176,11 @@ func (p *Plan) replaceSnapshot(ctx context.Context, cause error) (err error) {
 	}
 	rest := *p.history.Generation(p.Snapshot.Generation)
 	rest.Remove(p.Snapshot)
-	other, ok := p.snapshotOf(&rest)
+	start := *p
+	if p.needsLog {
+		start.Index = p.Snapshot.Last
+	}
+	other, ok := start.snapshotOf(&rest)
 	if !ok {
 		return cause
 	}

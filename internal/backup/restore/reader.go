@@ -29,6 +29,8 @@ import (
 // A Reader is not safe for concurrent use.
 type Reader struct {
 	Progress Progress
+	// OnePoint saves the memory for earlier points in time. Each call then starts from a snapshot.
+	OnePoint bool
 
 	history  *backup.History
 	dir      string
@@ -77,19 +79,20 @@ func (r *Reader) At(ctx context.Context, goal backup.PointInTime) (*Database, er
 // end of the plan. It returns false if the database cannot be used, or if starting over from the
 // plan's snapshot would download less.
 func (r *Reader) segmentsTo(p *Plan) (held backup.Object, segments []backup.Object, ok bool) {
-	if r.replay == nil || r.snapshot.Generation != p.Snapshot.Generation || r.snapshot.Last > p.Snapshot.Last {
+	if r.replay == nil || r.OnePoint || r.snapshot.Generation != p.Snapshot.Generation || r.snapshot.Last > p.Snapshot.Last {
 		return held, nil, false
 	}
 	held = backup.Object{Generation: r.snapshot.Generation, Revision: r.replay.machine.Revision()}
 	held.Last, _ = r.replay.machine.Applied()
 	segments, err := r.history.Generation(held.Generation).Chain(held, p.Index, p.Revision)
-	size := func(objects []backup.Object) (sum int64) {
-		for _, object := range objects {
-			sum += object.Size
-		}
-		return sum
+	return held, segments, err == nil && sizeOf(segments) <= p.Snapshot.Size+sizeOf(p.Segments)
+}
+
+func sizeOf(objects []backup.Object) (sum int64) {
+	for _, object := range objects {
+		sum += object.Size
 	}
-	return held, segments, err == nil && size(segments) <= p.Snapshot.Size+size(p.Segments)
+	return sum
 }
 
 // catchUp applies the plan's segments to the existing database. held is that database's position in
@@ -112,7 +115,10 @@ func (r *Reader) rebuild(ctx context.Context, p *Plan, observe observer) (err er
 	r.replay, err = p.load(ctx, destination{r.dir, r.createUnlinked}, r.Progress)
 	if err == nil {
 		r.snapshot = p.Snapshot
-		r.replay.past = &stateHistory{first: p.Snapshot.Last, leaseTTLs: map[int64]int64{}}
+		r.replay.sweeps = r.OnePoint
+		if !r.OnePoint {
+			r.replay.past = &stateHistory{first: p.Snapshot.Last, leaseTTLs: map[int64]int64{}}
+		}
 		_, err = p.advance(ctx, r.replay, p.Snapshot, r.Progress, observe)
 	}
 	if err != nil {
@@ -156,8 +162,13 @@ func (h *stateHistory) record(m *state.Machine, next state.Entry) {
 }
 
 // find returns the index and revision at which a plan ends, and a view with all the key history
-// that existed at that point. The state machine must have reached the plan's end.
+// that existed at that point. The state machine must have reached the plan's end, and if h is
+// nil, must have stopped there.
 func (h *stateHistory) find(m *state.Machine, plan *Plan) (index uint64, revision int64, view *state.View) {
+	if h == nil {
+		view = m.View()
+		return view.Applied, m.Revision(), view
+	}
 	index, revision = plan.Index, m.Revision()
 	if plan.Revision != 0 {
 		at, _ := slices.BinarySearch(h.revisions, plan.Revision)
@@ -181,7 +192,7 @@ type Database struct {
 	Cluster  uint64 // 0 for a snapshot file
 
 	view *state.View   // at that point in time or later
-	past *stateHistory // nil for a snapshot file
+	past *stateHistory // nil if view is at that point in time, and for a snapshot file
 }
 
 // ReadSnapshot calls read with the keys that a snapshot file holds at a revision. Revision 0 means

@@ -8,12 +8,14 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"sort"
 	"time"
 
 	"github.com/klauspost/compress/zstd"
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/backup"
+	"kvd/internal/state"
 	"kvd/internal/state/mvcc"
 	"kvd/internal/storage/store"
 )
@@ -46,8 +48,44 @@ func (p *Plan) Rebuild(ctx context.Context, path string, progress Progress) (reb
 	return p.advance(ctx, r, p.Snapshot, progress, nil)
 }
 
-// observer receives an entry's events and the latest time at which the entry can have been applied.
-type observer func(index uint64, at time.Time, events []*mvcc.Event)
+// observer receives an entry that has changed keys, and its events. It must not retain the entry.
+type observer func(in state.Entry, at period, events []*mvcc.Event)
+
+// period is when an entry was applied. since is zero if until is as precise as timestamps can be.
+type period struct{ since, until time.Time }
+
+// timestampsBefore returns the number of a segment's timestamps that precede the entry at index.
+func timestampsBefore(h *backup.Header, index uint64) int {
+	return sort.Search(len(h.Timestamps), func(i int) bool { return h.Timestamps[i].Index >= index })
+}
+
+// periodOf returns when an entry of the segment in progress was applied.
+func (r *replay) periodOf(index uint64, segment backup.Object, h *backup.Header) period {
+	at := period{r.stamped, segment.Time}
+	i := timestampsBefore(h, index)
+	if i > 0 {
+		at.since = h.Timestamps[i-1].Time
+	}
+	if i < len(h.Timestamps) {
+		next := h.Timestamps[i]
+		at.until = next.Time
+		if next.Since.IsZero() && !r.recorded { // A Recorder may receive an event long after it happened.
+			return period{until: next.Time}
+		}
+		if next.Since.After(at.since) {
+			at.since = next.Since
+		}
+	}
+	at.since = earlierOf(at.since, at.until)
+	return at
+}
+
+func earlierOf(a, b time.Time) time.Time {
+	if a.Before(b) {
+		return a
+	}
+	return b
+}
 
 // destination is where a snapshot is downloaded to.
 type destination struct {
@@ -73,6 +111,7 @@ func (p *Plan) load(ctx context.Context, to destination, progress Progress) (*re
 		damage := &backup.DamagedError{Object: p.Snapshot, Reason: fmt.Sprintf("it contains the database as of entry %d", begun)}
 		return nil, errors.Join(damage, r.close())
 	}
+	r.stamped = p.Snapshot.Time
 	return r, nil
 }
 
@@ -87,8 +126,13 @@ func (p *Plan) advance(
 	if err := errors.Join(r.beginCommit(), r.endCommit()); err != nil {
 		return rebuilt, err
 	}
+	return p.checkReached(r)
+}
+
+// checkReached returns the position of a replay, and an error if that is before the plan's end.
+func (p *Plan) checkReached(r *replay) (Rebuilt, error) {
 	index, _ := r.machine.Applied()
-	rebuilt = Rebuilt{backup.PointInTime{Generation: from.Generation, Index: index}, r.machine.Revision()}
+	rebuilt := Rebuilt{backup.PointInTime{Generation: p.Snapshot.Generation, Index: index}, r.machine.Revision()}
 	if p.Revision > rebuilt.Revision || p.Revision == 0 && p.Index != index {
 		return rebuilt, fmt.Errorf("%w: the log ends at %s, revision %d", ErrNoPointInTime, rebuilt.At, rebuilt.Revision)
 	}
@@ -138,10 +182,16 @@ func (p *Plan) applySegments(ctx context.Context, r *replay, before backup.Objec
 			return err
 		}
 		if observe != nil {
-			r.observe = func(index uint64, events []*mvcc.Event) { observe(index, segment.Header.TimeOf(object, index), events) }
+			r.observe = func(in state.Entry, events []*mvcc.Event) {
+				observe(in, r.periodOf(in.Index, object, &segment.Header), events)
+			}
 		}
 		if err := r.apply(segment.Entries, p.Index, p.Revision); err != nil {
 			return fmt.Errorf("%s: %w", object, err)
+		}
+		applied, _ := r.machine.Applied()
+		if passed := timestampsBefore(&segment.Header, applied+1); passed > 0 {
+			r.stamped = segment.Header.Timestamps[passed-1].Time
 		}
 		before = object
 		last = segment.Entries[len(segment.Entries)-1]

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
 
@@ -20,6 +21,8 @@ const (
 	// they are collected. Collecting often keeps each batch small, so that appending to it copies
 	// less.
 	collectBytes = 64 << 10
+	// sweepItems is how much is swept per collectBytes. It exceeds the number of events in those bytes.
+	sweepItems = 2048
 	// rebuildCache is the size of the cache for values that transactions compare.
 	rebuildCache = 16 << 20
 	// mappedBytes is the size of the rows that are read before their pages are unmapped.
@@ -31,19 +34,21 @@ const (
 // replay applies entries to a database as a member does, but without Raft. A background goroutine
 // commits the rows of earlier entries while later ones are applied.
 //
-// A replay never sweeps. Bulk deletions therefore stay unsettled, which takes 16 bytes per key
-// instead of an index entry with a history, and changes no result.
+// A replay never removes rows. Unless it sweeps, bulk deletions stay unsettled, which takes 16 bytes
+// per key instead of an index entry with a history, and changes no result.
 type replay struct {
 	file        *store.File
 	machine     *state.Machine
-	batches     []*store.Batch                           // rows for the next commit
-	bytes       int                                      // size of batches
-	uncollected int                                      // estimated size of the rows still in the state machine
-	writing     *commit                                  // may be nil
-	observe     func(index uint64, events []*mvcc.Event) // may be nil
-	past        *stateHistory                            // nil if earlier states are not kept
+	batches     []*store.Batch                   // rows for the next commit
+	bytes       int                              // size of batches
+	uncollected int                              // estimated size of the rows still in the state machine
+	writing     *commit                          // may be nil
+	observe     func(state.Entry, []*mvcc.Event) // may be nil
+	past        *stateHistory                    // nil if earlier states are not kept
 
-	recorded bool // see StateOptions.Recorded
+	sweeps   bool      // free the memory of what the log has compacted; earlier views become invalid
+	recorded bool      // see StateOptions.Recorded
+	stamped  time.Time // of the last timestamp that the replay has passed, or else of its snapshot
 }
 
 // commit is a database commit in progress.
@@ -85,6 +90,7 @@ func (r *replay) close() error { return errors.Join(r.endCommit(), r.file.Close(
 // If revision is not 0, it also stops once the database reaches that revision.
 func (r *replay) apply(all []*raftpb.Entry, index uint64, revision int64) (err error) {
 	defer store.Catch(&err)
+	var slot state.Slot
 	for _, e := range all {
 		applied, term := r.machine.Applied()
 		if applied >= index || revision != 0 && r.machine.Revision() >= revision {
@@ -97,7 +103,7 @@ func (r *replay) apply(all []*raftpb.Entry, index uint64, revision int64) (err e
 			return fmt.Errorf("entry %d has term %d, but the previous entry has term %d: they belong to different logs",
 				e.GetIndex(), e.GetTerm(), term)
 		}
-		in, err := new(state.Slot).DecodeEntry(e)
+		in, err := slot.DecodeEntry(e)
 		if err != nil {
 			return err
 		}
@@ -118,8 +124,8 @@ func (r *replay) apply(all []*raftpb.Entry, index uint64, revision int64) (err e
 				in.Index, r.machine.Revision(), want)
 			return errors.Join(err, out.Err)
 		}
-		if r.observe != nil && len(out.Events) > 0 && !isMarked(in.Request.GetTxn()) {
-			r.observe(in.Index, out.Events)
+		if r.observe != nil && len(out.Events) > 0 {
+			r.observe(in, out.Events)
 		}
 		r.uncollected += len(e.GetData()) + eventBytes*len(out.Events)
 		if r.uncollected >= collectBytes {
@@ -141,6 +147,11 @@ func (r *replay) collectRows() {
 		r.bytes += rows.Bytes()
 	}
 	r.uncollected = 0
+	if r.sweeps {
+		r.machine.SkipHash()
+		r.machine.Sweep(sweepItems, sweepItems)
+		r.machine.TakeBatch() // Removing the rows would take longer than writing them did.
+	}
 }
 
 // beginCommit waits for the previous commit, and then starts to commit the pending rows.

@@ -64,7 +64,7 @@ func TestReplayOfAMassDeletionMakesOneEventAndSmallCommits(t *testing.T) {
 	testkit.Must(t, errors.Join(r.beginCommit(), r.endCommit()))
 	before := r.machine.Revision()
 	commits = 0
-	r.observe = func(_ uint64, all []*mvcc.Event) { events += len(all) }
+	r.observe = func(_ state.Entry, all []*mvcc.Event) { events += len(all) }
 	apply(&state.Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte("app/"), RangeEnd: []byte("app0")}})
 	testkit.Must(t, errors.Join(r.beginCommit(), r.close()))
 	if events != 1 || commits < 2 {

@@ -1,7 +1,8 @@
 // Package restore rebuilds a database from a continuous backup, as of any point in time.
 //
 // [NewPlan] selects the snapshot and the segments that lead to a point in time, and [Plan.Rebuild]
-// replays them into a database file. A [Reader] serves keys from a replay and searches for changes.
+// replays them into a database file. A [Reader] serves keys from a replay, searches for changes
+// and lists the history of a key.
 // [Verify] runs a test restore. Package putback writes restored keys into a running cluster.
 package restore
 
@@ -14,9 +15,6 @@ import (
 	"runtime"
 	"runtime/debug"
 	"syscall"
-
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/backup"
 	"kvd/internal/storage/datadir"
@@ -44,20 +42,6 @@ func WithScratchDir(dataDir string, do func(scratch string) error) error {
 	}
 	defer scratch.Remove() //nolint:errcheck // the next restore removes a leftover directory
 	return scratch.Explain(do(scratch.Path(".")))
-}
-
-// ServeRange serves a RangeRequest from a database. The request and the response are in protobuf
-// encoding.
-func ServeRange(d *Database, request []byte) ([]byte, error) {
-	r := &pb.RangeRequest{}
-	if err := proto.Unmarshal(request, r); err != nil {
-		return nil, fmt.Errorf("read the request: %w", err)
-	}
-	response, err := d.Range(r)
-	if err != nil {
-		return nil, err
-	}
-	return proto.Marshal(response)
 }
 
 // ExplainMemberSpace rewrites a disk-full error so that its remedy suits a restore. The original

@@ -11,6 +11,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/backup"
+	"kvd/internal/state"
 	"kvd/internal/state/mvcc"
 )
 
@@ -90,7 +91,12 @@ func (r *Reader) Before(ctx context.Context, c Change, until backup.PointInTime)
 	end := backup.LastOf(p.Snapshot, p.Segments).Time
 	for {
 		earlier := &changes{wanted: c, generation: p.Snapshot.Generation}
-		if err := r.rebuild(ctx, p, earlier.observe); err != nil {
+		observe := func(in state.Entry, at period, events []*mvcc.Event) {
+			if !isMarked(in.Request.GetTxn()) {
+				earlier.observe(in.Index, at.until, events)
+			}
+		}
+		if err := r.rebuild(ctx, p, observe); err != nil {
 			return found, err
 		}
 		steps = append(earlier.steps, steps...)

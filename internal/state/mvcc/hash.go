@@ -244,6 +244,9 @@ func (k *Keyspace) PendingHash() *CompactionHasher {
 	return h
 }
 
+// SkipHash lets Sweep proceed without the hash of the last compaction.
+func (k *Keyspace) SkipHash() { k.pendingHash = nil }
+
 // FinishHash stores a completed hash. It ignores h if a later compaction has begun.
 func (k *Keyspace) FinishHash(h *CompactionHasher) {
 	if h != k.pendingHash {

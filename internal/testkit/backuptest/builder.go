@@ -3,6 +3,7 @@ package backuptest
 import (
 	"bytes"
 	"encoding/json"
+	"os"
 	"testing"
 	"time"
 
@@ -21,13 +22,16 @@ func Minute(n int) time.Time { return time.Date(2026, 12, 20, 10, n, 0, 0, time.
 
 // Builder builds a backup object by object. The objects need not contain valid entries.
 type Builder struct {
-	T      *testing.T
+	T      testing.TB
 	Target target.Target
 }
 
 // NewBuilder returns a builder for an empty backup in a temporary directory.
-func NewBuilder(t *testing.T) Builder {
-	b := Builder{t, DirTarget(t, t.TempDir())}
+func NewBuilder(t testing.TB) Builder { return NewBuilderIn(t, t.TempDir()) }
+
+// NewBuilderIn is like NewBuilder, for a given directory.
+func NewBuilderIn(t testing.TB, dir string) Builder {
+	b := Builder{t, DirTarget(t, dir)}
 	identity := backup.Identity{Format: backup.FormatVersion, Cluster: ClusterID.String(), Created: time.Now()}
 	b.create(backup.IdentityName, testkit.Value(json.Marshal(identity))(t))
 	return b
@@ -57,6 +61,17 @@ func (b Builder) AddSnapshot(generation string, index uint64, revision int64, at
 	b.T.Helper()
 	object := backup.Object{Generation: generation, Kind: backup.KindSnapshot, First: index, Last: index, Revision: revision, Time: at}
 	b.AddObject(object, backup.Header{Term: 1, StateOptions: &backup.StateOptions{}})
+}
+
+// AddDatabase adds a snapshot that holds the database file at path.
+func (b Builder) AddDatabase(object backup.Object, settings backup.StateOptions, path string) {
+	b.T.Helper()
+	var stored bytes.Buffer
+	h := backup.Header{Cluster: ClusterID.String(), Name: object.Name(), Term: 1, StateOptions: &settings}
+	w := testkit.Value(backup.NewObjectWriter(&stored, h, nil, backup.NewEncoder()))(b.T)
+	testkit.Value(w.Write(testkit.Value(os.ReadFile(path))(b.T)))(b.T)
+	testkit.Must(b.T, w.Close())
+	b.create(object.Name(), stored.Bytes())
 }
 
 // AddSegment adds a segment of empty entries that ends at the last of the timestamps.
