@@ -49,10 +49,11 @@ func (p *program) runBackupReader(name string, o *backupOptions, in io.Reader, c
 	context.AfterFunc(interrupted, stop) // A second signal ends the process, even if its output is blocked.
 	ctx, cancel := context.WithCancel(interrupted)
 	defer cancel()
+	args := []string{"backup", name, "--at=" + o.at, "--backup-key-file=" + o.keyFile, "--generation=" + o.generation, "--", o.target}
 	output, to := io.Pipe()
 	failed := make(chan error, 1)
 	go func() {
-		err := p.runKvd(ctx, in, to, "backup", name, "--at="+o.at, "--backup-key-file="+o.keyFile, "--generation="+o.generation, "--", o.target)
+		err := p.runKvd(ctx, in, to, args...)
 		if ctx.Err() != nil && interrupted.Err() == nil { // kvd was ended because consume has returned.
 			err = nil
 		}
@@ -78,7 +79,7 @@ func (p *program) withBackup(o *backupOptions, do keyWork) error {
 	}
 	defer ours.Close()
 	defer theirs.Close()
-	return p.runBackupReader("read", o, theirs, func(ctx context.Context, output io.Reader) error {
+	return p.runBackupReader("serve", o, theirs, func(ctx context.Context, output io.Reader) error {
 		if _, err := io.ReadFull(output, make([]byte, len("ready\n"))); err != nil {
 			return errors.New("kvd has exited before it restored the backup")
 		}

@@ -60,7 +60,8 @@ equal, unless one could be a missing file. To rule that out, write PREFIX/ or pr
 	p.keyCommand(cmd, 1, func(args []string) error {
 		if len(args) == 1 && !o.backup.wanted(cmd) {
 			return missingArgument(cmd)
-		} else if len(args) == 1 {
+		}
+		if len(args) == 1 {
 			args = []string{args[0], args[0]}
 		}
 		err := runDiff(p, cmd, args, &o, func(d keys.Difference) error {

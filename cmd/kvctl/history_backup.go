@@ -24,7 +24,7 @@ func runHistoryFromBackup(p *program, cmd *cobra.Command, from *backupOptions, k
 		return err
 	}
 	return p.runBackupReader("history", from, strings.NewReader(key), func(_ context.Context, output io.Reader) error {
-		var previous, previousKept []byte // the values that the next discarded and the next other version replace
+		var previous, previousKept []byte // previousKept skips the discarded versions
 		found := false
 		for lines := json.NewDecoder(output); ; {
 			var line keyhistory.Line
@@ -36,19 +36,20 @@ func runHistoryFromBackup(p *program, cmd *cobra.Command, from *backupOptions, k
 			case err != nil:
 				return err
 			}
+			if line.Status != keyhistory.Discarded {
+				previous = previousKept
+			}
 			a := gapView(line)
 			if line.Change != keyhistory.Gap {
 				found = true
 				a = pastVersionView(key, line)
-				if line.Status != keyhistory.Discarded {
-					previous, previousKept = previousKept, line.Value
-				}
 				if diff {
 					a.text += keys.DiffValues(previous, line.Value)
 				}
 				previous = line.Value
-			} else {
-				previous = previousKept
+			}
+			if line.Status != keyhistory.Discarded {
+				previousKept = previous
 			}
 			if err := p.print(a); err != nil {
 				return err
@@ -71,7 +72,8 @@ func gapView(gap keyhistory.Line) lineView {
 // pastVersionView is like versionView, and adds what only a backup knows.
 func pastVersionView(key string, line keyhistory.Line) lineView {
 	kv := &mvccpb.KeyValue{
-		Key: []byte(key), Value: line.Value, ModRevision: line.Revision, CreateRevision: line.Created, Version: line.Version, Lease: line.Lease,
+		Key: []byte(key), Value: line.Value, Lease: line.Lease,
+		ModRevision: line.Revision, CreateRevision: line.Created, Version: line.Version,
 	}
 	version := browse.VersionOf(kv)
 	text := fmt.Sprintf("revision %-8d %s  %s  %s", line.Revision, line.Change, describeTime(line), describeAuthor(line, version.Lease))

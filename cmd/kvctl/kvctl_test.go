@@ -63,6 +63,7 @@ func TestTheReferenceIsCurrent(t *testing.T) {
 // clientPackages are the packages below internal/ that kvctl may link. None is part of the server's
 // storage engine, consensus or API layers; storage/vfs only wraps the operating system's files.
 var clientPackages = strings.Fields(`
+	backup/keyhistory
 	api/apierror api/usage base/atomicfile base/bounded base/bytesize base/clock base/etcdversion base/manual base/pemfile base/prose
 	base/roff base/shell base/table base/terminal
 	base/terminal/progress base/textfile base/userpath base/wire client/apiclient client/browse client/certdir client/keys

@@ -72,3 +72,26 @@ func TestInterruptLetsKvdCleanUp(t *testing.T) {
 		t.Errorf("%v, %q", err, out.String())
 	}
 }
+
+func TestHistoryFromABackupComparesAVersionWithItsAncestor(t *testing.T) {
+	const at = `"time":"2026-12-18T14:03:00Z"`
+	t.Setenv("PATH", writeFakeKvd(t, `printf '%s\n' '
+		{"change":"created","revision":"2",`+at+`,"user":"a\"\n","value_base64":"YQ=="}
+		{"change":"changed","revision":"3",`+at+`,"user_unknown":"recorded","status":"discarded","value_base64":"Yg=="}
+		{"change":"gap",`+at+`,"time_is_bound":true}
+		{"change":"changed","revision":"9",`+at+`,"user":"c","value_base64":"Yw=="}
+		{"change":"deleted","revision":"10",`+at+`,"user":"d","cause":"lease-revoked","lease_id":"26"}'`))
+	r := runWith(nil, "", []string{"history", "k", "--backup=file:///backup", "--diff"})
+	testkit.Contains(t, r.out+r.errs, `revision 2        created  2026-12-18T14:03:00.000Z  by "a\"\n"  2 B  a`,
+		"[discarded by a recovery or restore] revision 3 ", "by an unknown user (recorded by kvd backup run)", "\n-a\n+b\n",
+		"gap: changes before 2026-12-18T14:03:00.000Z may be missing\n", "\n-a\n+c\n", `lease 000000000000001a revoked by "d"`)
+}
+
+func TestReadingABackupFailsIfKvdEndsEarly(t *testing.T) {
+	for script, want := range map[string]string{"echo ready": "Error", "exit 0": "exited before", "kill -9 $$": "killed"} {
+		t.Setenv("PATH", writeFakeKvd(t, script))
+		if r := runWith(nil, "", []string{"ls", "--backup=file:///backup"}); r.code == 0 || !strings.Contains(r.errs, want) {
+			t.Errorf("%s: %+v", script, r)
+		}
+	}
+}

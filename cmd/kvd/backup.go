@@ -23,7 +23,7 @@ func newBackupCommand(t *tool) *cobra.Command {
 	}
 	t.addFileFlags(group)
 	group.AddCommand(newBackupListCommand(t), newBackupVerifyCommand(t), newBackupRunCommand(t))
-	group.AddCommand(newBackupReadCommand(t), newBackupHistoryCommand(t))
+	group.AddCommand(newBackupServeCommand(t), newBackupHistoryCommand(t))
 	return group
 }
 

@@ -51,15 +51,15 @@ func newBackupReaderCommand(t *tool, name, short string, read backupReader) *cob
 	return cmd
 }
 
-// newBackupReadCommand returns the command behind kvctl's --backup. Its standard input is one end of
+// newBackupServeCommand returns the command behind kvctl's --backup. Its standard input is one end of
 // a socket pair. It restores the backup, prints a line, and then serves gRPC on that socket.
-func newBackupReadCommand(t *tool) *cobra.Command {
-	return newBackupReaderCommand(t, "read", "Serves the keys of a backup to kvctl",
+func newBackupServeCommand(t *tool) *cobra.Command {
+	return newBackupReaderCommand(t, "serve", "Serves the keys of a backup to kvctl",
 		func(ctx context.Context, point *pointInTimeFlags, h *backup.History, progress restore.Progress) error {
 			socket, _ := t.in.(*os.File)
 			conn, err := net.FileConn(socket)
 			if err != nil {
-				return fmt.Errorf("standard input is not a socket; kvctl and kvd must have the same version: %w", err)
+				return fmt.Errorf("standard input is not a socket: %w", err)
 			}
 			defer conn.Close()
 			return point.read(ctx, t, h, progress, func(past *pastDatabase) error {
@@ -99,7 +99,8 @@ func printKeyHistory(
 	defer reader.Close() //nolint:errcheck // the database is discarded
 	defer restore.TuneGC()()
 	defer reportSkipped(t.errs, h)
-	if q.Until, _, err = point.find(ctx, t, h, reader); err != nil {
+	q.Until, _, err = point.find(ctx, t, h, reader)
+	if err != nil {
 		return err
 	}
 	out := bufio.NewWriterSize(t.out, 64<<10)

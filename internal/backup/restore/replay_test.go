@@ -80,3 +80,34 @@ func TestReplayOfAMassDeletionMakesOneEventAndSmallCommits(t *testing.T) {
 		return nil
 	}))
 }
+
+func TestSweepingReplayForgetsOnlyWhatTheLogHasCompacted(t *testing.T) {
+	const rounds, keys = 20, 200
+	r := testkit.Value(openReplay(filepath.Join(t.TempDir(), "db"), store.Options{NoSync: true}, backup.StateOptions{}))(t)
+	defer r.close()
+	r.sweeps = true
+	apply := func(request *state.Request) {
+		index, _ := r.machine.Applied()
+		e := &raftpb.Entry{Index: new(index + 1), Term: new(uint64(1)), Data: testkit.Value(state.Encode(request, nil))(t)}
+		testkit.Must(t, r.apply([]*raftpb.Entry{e}, index+1, 0))
+	}
+	var full int64 // a revision at which all keys of a round exist
+	for round := range rounds {
+		apply(&state.Request{Compaction: &pb.CompactionRequest{Revision: full}})
+		for i := range keys {
+			apply(&state.Request{Put: &pb.PutRequest{Key: fmt.Append(nil, "app/", round, "/", i), Value: make([]byte, 1000)}})
+		}
+		if round > 0 {
+			old, err := r.machine.View().Range(&pb.RangeRequest{Key: []byte("app/"), RangeEnd: []byte("app0"), Revision: full})
+			if err != nil || len(old.KVs) != keys {
+				t.Fatalf("round %d: the revision of the compaction has lost keys: %v", round, err)
+			}
+		}
+		full = r.machine.Revision()
+		apply(&state.Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte("app/"), RangeEnd: []byte("app0")}})
+		testkit.Must(t, errors.Join(r.beginCommit(), r.endCommit()))
+	}
+	if indexed := r.machine.View().Keys.IndexedKeys(); indexed > 3*keys {
+		t.Errorf("the index has %d keys of %d that were written", indexed, rounds*keys)
+	}
+}

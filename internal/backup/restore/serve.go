@@ -20,40 +20,40 @@ import (
 func (d *Database) Serve(ctx context.Context, conn net.Conn) error {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
-	server := rpc.NewServer(rpc.Options{Handlers: rpc.Handlers{
-		rpc.Range: unary(func(r *pb.RangeRequest) (proto.Message, error) {
-			response, err := d.Range(r)
-			switch {
-			case errors.Is(err, mvcc.ErrCompacted):
-				err = rpctypes.ErrGRPCCompacted
-			case errors.Is(err, mvcc.ErrFuture):
-				err = rpctypes.ErrGRPCFutureRev
-			}
-			return response, err
-		}),
-		rpc.LeaseTimeToLive: unary(func(r *pb.LeaseTimeToLiveRequest) (proto.Message, error) {
-			response := &pb.LeaseTimeToLiveResponse{Header: &pb.ResponseHeader{Revision: d.Revision}, ID: r.ID, TTL: -1}
-			if ttl, ok := d.LeaseTTL(r.ID); ok {
-				response.TTL, response.GrantedTTL = ttl, ttl
-			}
-			return response, nil
-		}),
-	}})
+	server := rpc.NewServer(rpc.Options{Handlers: rpc.Handlers{rpc.Range: unary(d.serveRange), rpc.LeaseTimeToLive: unary(d.serveTTL)}})
 	return server.Run(ctx, []net.Listener{newOnlyConn(conn, stop)})
 }
 
-// unary returns the handler for an RPC whose request has the type R.
-func unary[R any, P interface {
-	*R
-	proto.Message
-}](serve func(P) (proto.Message, error),
-) rpc.Handler {
-	return rpc.Handler{Unary: func(_ context.Context, encoded *rpc.Message) (*rpc.Message, error) {
-		request := P(new(R))
-		if err := proto.Unmarshal(encoded.Take(), request); err != nil {
-			return nil, err
-		}
-		response, err := serve(request)
+func (d *Database) serveRange(request []byte) (proto.Message, error) {
+	r := &pb.RangeRequest{}
+	if err := proto.Unmarshal(request, r); err != nil {
+		return nil, err
+	}
+	response, err := d.Range(r)
+	switch {
+	case errors.Is(err, mvcc.ErrCompacted):
+		err = rpctypes.ErrGRPCCompacted
+	case errors.Is(err, mvcc.ErrFuture):
+		err = rpctypes.ErrGRPCFutureRev
+	}
+	return response, err
+}
+
+func (d *Database) serveTTL(request []byte) (proto.Message, error) {
+	r := &pb.LeaseTimeToLiveRequest{}
+	if err := proto.Unmarshal(request, r); err != nil {
+		return nil, err
+	}
+	response := &pb.LeaseTimeToLiveResponse{Header: &pb.ResponseHeader{Revision: d.Revision}, ID: r.ID, TTL: -1}
+	if ttl, ok := d.LeaseTTL(r.ID); ok {
+		response.TTL, response.GrantedTTL = ttl, ttl
+	}
+	return response, nil
+}
+
+func unary(serve func(request []byte) (proto.Message, error)) rpc.Handler {
+	return rpc.Handler{Unary: func(_ context.Context, request *rpc.Message) (*rpc.Message, error) {
+		response, err := serve(request.Take())
 		if err != nil {
 			return nil, err
 		}
