@@ -44,7 +44,7 @@ func (b *tab) checkAccessible(name string) {
 	}
 	b.runAxe(name + "-narrow")
 	b.picture(name + "-narrow")
-	b.do(chromedp.EmulateViewport(1200, 800))
+	b.do(chromedp.EmulateViewport(windowWidth, windowHeight))
 
 	tree, err := chromedp.Call(b.ctx, accessibility.GetFullAXTree, accessibility.GetFullAXTreeParams{})
 	b.must(err)

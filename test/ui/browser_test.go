@@ -22,6 +22,9 @@ import (
 
 var ownAddress = regexp.MustCompile(`^http://127\.0\.0\.1:\d+/((third_party/[a-z/-]+|[a-z]+)\.(js|css|svg)|api/[a-z-]+)?$`)
 
+// The size of a tab, which is that of a small laptop.
+const windowWidth, windowHeight = 1280, 720
+
 var endBrowser = func() {}
 
 // browser is the one that all tests share; nil: there is none.
@@ -80,7 +83,7 @@ func newTab(t *testing.T) *tab {
 			}
 		}
 	})
-	b.do(chromedp.EmulateViewport(1200, 800))
+	b.do(chromedp.EmulateViewport(windowWidth, windowHeight))
 	return b
 }
 
@@ -154,6 +157,32 @@ func (b *tab) sees(selector string, texts ...string) {
 	for _, want := range texts {
 		b.await(selector+" shows "+want, func() bool { return strings.Contains(b.text(selector), want) })
 	}
+}
+
+// seesInWindow waits until the innermost element within a selector that shows a text lies wholly inside the window.
+// It does not scroll.
+func (b *tab) seesInWindow(selector, text string) {
+	b.t.Helper()
+	b.await(selector+" shows "+text+" inside the window", func() bool {
+		return b.eval(`((selector, text) => {
+			const shows = e => e.checkVisibility() && e.innerText?.replace(/\s+/g, ' ').includes(text);
+			const box = [...document.querySelectorAll(selector + ',' + selector + ' *')].findLast(shows)?.getBoundingClientRect();
+			return box?.height > 1 && box.top >= 0 && box.left >= 0 && box.bottom <= innerHeight && box.right <= innerWidth;
+		})(%s, %s)`, selector, text) == "true"
+	})
+}
+
+// doubleClick waits for a button with a text, scrolls to it, and clicks the same point twice. It calls between after the first click.
+func (b *tab) doubleClick(text string, between func()) {
+	b.t.Helper()
+	var at struct{ X, Y float64 }
+	b.await("a button "+text, func() bool {
+		return json.Unmarshal([]byte(b.eval(`(e => e && (e.scrollIntoView({ block: 'nearest' }), JSON.stringify(e.getBoundingClientRect())))(
+			[...document.querySelectorAll('button')].find(e => e.textContent === %s && !e.disabled && e.checkVisibility()))`, text)), &at) == nil
+	})
+	b.do(chromedp.MouseClickXY(at.X+8, at.Y+8))
+	between()
+	b.do(chromedp.MouseClickXY(at.X+8, at.Y+8, chromedp.ClickCount(2)))
 }
 
 // press waits for a button or a link with a text, and presses it by the keyboard.

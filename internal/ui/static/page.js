@@ -59,7 +59,9 @@ function draw() {
     listener = hear;
     if (cluster) hear(cluster);
   };
-  fill(main, views[place.view](place, { go, amend, visitor, watch, signal: stay.signal }));
+  const { signal } = stay;
+  const whileShown = change => to => signal.aborted || change(to); // a late response must not affect a newer view
+  fill(main, views[place.view](place, { go: whileShown(go), amend: whileShown(amend), visitor, watch, signal }));
   main.querySelector('h1').tabIndex = -1;
   returnTo(main, positions.get(entry), stay.signal);
 }
