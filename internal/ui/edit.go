@@ -40,7 +40,7 @@ var (
 	}
 	errBareBackslash = &userError{
 		status:  http.StatusBadRequest,
-		Problem: `Nothing was changed, because the text has a single backslash. In this value, write each backslash as \\.`,
+		Problem: `The text has a backslash that begins no escape. Write each backslash as \\, or turn escapes off.`,
 	}
 	errTooLarge = &userError{
 		status: http.StatusRequestEntityTooLarge, Command: "kvctl edit KEY",
@@ -73,10 +73,7 @@ func whyReadOnly(v api.UIUser, key string, value []byte) error {
 	return checkNotKubernetes(key, value)
 }
 
-type draftRequest struct {
-	Key     browse.Key
-	Escaped bool // use escapes even if the value does not need them
-}
+type draftRequest struct{ Key browse.Key }
 
 // draft is a value as text that a browser's text field preserves exactly.
 type draft struct {
@@ -89,57 +86,51 @@ type draft struct {
 // draftOf converts a value to text. A text field turns CRLF into LF, and JSON cannot carry invalid
 // UTF-8, so a value with any unprintable byte is escaped. The exception is otherwise printable text
 // in which every line ends with CRLF: its draft has LF line endings and the CRLF flag set.
-func draftOf(value string, escaped bool) draft {
-	if lines := strings.Count(value, "\n"); lines > 0 && strings.Count(value, "\r\n") == lines && !escaped {
-		if d := draftOfBytes(strings.ReplaceAll(value, "\r\n", "\n"), false); !d.Escaped {
-			return draft{Text: d.Text, CRLF: true}
-		}
+func draftOf(value string) draft {
+	d := draft{Text: value}
+	if lines := strings.Count(value, "\n"); lines > 0 && strings.Count(value, "\r\n") == lines {
+		d = draft{Text: strings.ReplaceAll(value, "\r\n", "\n"), CRLF: true}
 	}
-	return draftOfBytes(value, escaped)
-}
-
-// draftOfBytes is like draftOf, but treats a carriage return like any other unprintable byte.
-func draftOfBytes(value string, escaped bool) draft {
-	if !escaped && browse.EscapeLines(value) == value {
-		return draft{Text: value}
+	if browse.EscapeLines(d.Text) != d.Text {
+		return draft{Text: browse.EscapeValue(value), Escaped: true}
 	}
-	return draft{Text: browse.EscapeLines(strings.ReplaceAll(value, `\`, `\\`)), Escaped: true}
+	return d
 }
 
-// value reverses draftOf.
-func (d draft) value() []byte {
-	switch {
-	case d.Escaped:
-		return []byte(browse.Unescape(d.Text))
-	case d.CRLF:
-		return []byte(strings.ReplaceAll(d.Text, "\n", "\r\n"))
+// value reverses draftOf. It rejects an escaped draft with a backslash that the user has not doubled, as
+// in a pasted C:\temp\x64, because only a part of that text would be stored literally.
+func (d draft) value() ([]byte, error) {
+	text := d.Text
+	if d.CRLF {
+		text = strings.ReplaceAll(text, "\n", "\r\n")
 	}
-	return []byte(d.Text)
+	if !d.Escaped {
+		return []byte(text), nil
+	}
+	escape := regexp.MustCompile(`\\\\|\\x[[:xdigit:]]{2}`)
+	if strings.Contains(escape.ReplaceAllString(text, ""), `\`) {
+		return nil, errBareBackslash
+	}
+	return []byte(browse.Unescape(text)), nil
 }
 
-// hasBareBackslash reports whether an escaped draft has a backslash that the user has not doubled, as
-// in a pasted C:\temp\x64. The value would differ from the text that the user has reviewed.
-func (d draft) hasBareBackslash() bool {
-	escape := regexp.MustCompile(`\\\\|\\x(?i:[0189a-f][0-9a-f]|7f)`) // No printable ASCII character is escaped.
-	return d.Escaped && strings.Contains(escape.ReplaceAllString(d.Text, ""), `\`)
-}
-
-type draftResponse struct {
-	draft
-	Key browse.Key `json:"key"` // as it will be shown, which may differ from how it was typed
-}
-
-func showDraft(ctx context.Context, v api.UIUser, q draftRequest) (draftResponse, error) {
-	kv, err := changeable(ctx, v, q.Key)
+func showDraft(ctx context.Context, v api.UIUser, q draftRequest) (draft, error) {
+	kv, err := editable(ctx, v, q.Key)
 	if err != nil {
-		return draftResponse{}, err
+		return draft{}, err
 	}
-	if len(kv.Value) > editBytes {
-		return draftResponse{}, errTooLarge.about(q.Key)
-	}
-	d := draftOf(string(kv.Value), q.Escaped)
+	d := draftOf(string(kv.Value))
 	d.Revision = kv.ModRevision
-	return draftResponse{draft: d, Key: q.Key}, nil
+	return d, nil
+}
+
+// editable is like changeable, but also requires that the user can see the whole value.
+func editable(ctx context.Context, v api.UIUser, key browse.Key) (*mvccpb.KeyValue, error) {
+	kv, err := changeable(ctx, v, key)
+	if err == nil && len(kv.Value) > editBytes {
+		return nil, errTooLarge.about(key)
+	}
+	return kv, err
 }
 
 // changeable returns the current version of a key if the user may change it. For a key that does
@@ -174,18 +165,38 @@ type putRequest struct {
 	draft
 }
 
+// putReview compares a key's current value with the bytes that a put would store.
+type putReview struct {
+	browse.Comparison
+	Key      browse.Key `json:"key"`             // as it will be shown, which may differ from how it was typed
+	Revision int64      `json:"revision,string"` // of the current version; 0 if the key does not exist
+	Bytes    int        `json:"bytes"`           // of the new value
+}
+
+func reviewPut(ctx context.Context, v api.UIUser, q putRequest) (putReview, error) {
+	current, err := editable(ctx, v, q.Key)
+	if err != nil {
+		return putReview{}, err
+	}
+	value, err := q.value()
+	if err != nil {
+		return putReview{}, err
+	}
+	return putReview{
+		Comparison: browse.CompareExactly(current.Value, value), Key: q.Key, Revision: current.ModRevision, Bytes: len(value),
+	}, nil
+}
+
 func (s *Server) putKey(ctx context.Context, v api.UIUser, q putRequest) (written, error) {
-	current, err := changeable(ctx, v, q.Key)
+	current, err := editable(ctx, v, q.Key)
 	if err != nil {
 		return written{}, err
 	}
-	if len(current.Value) > editBytes { // the user cannot have seen all of it
-		return written{}, errTooLarge.about(q.Key)
+	value, err := q.value()
+	if err != nil {
+		return written{}, err
 	}
-	if q.hasBareBackslash() {
-		return written{}, errBareBackslash
-	}
-	return s.swap(ctx, v, current, q.Revision, &mvccpb.KeyValue{Value: q.value()})
+	return s.swap(ctx, v, current, q.Revision, &mvccpb.KeyValue{Value: value})
 }
 
 // changeRequest deletes or restores a key.
@@ -193,6 +204,7 @@ type changeRequest struct {
 	Key      browse.Key
 	Revision int64 `json:",string"` // of the version that the user has seen; 0 if the key did not exist
 	Source   int64 `json:",string"` // the revision to restore
+	Absent   int64 `json:",string"` // if Revision is 0, the revision at which the user has seen that the key did not exist
 }
 
 func (s *Server) deleteKey(ctx context.Context, v api.UIUser, q changeRequest) (written, error) {
@@ -215,14 +227,17 @@ func (s *Server) restoreKey(ctx context.Context, v api.UIUser, q changeRequest) 
 	}
 	old, err := browse.Get(ctx, survivors{source{v}}, string(q.Key), q.Source)
 	if err != nil && !errors.Is(err, browse.ErrNoKey) {
-		return written{}, s.withBackupCommand(err, v, q.Key, q.Source)
+		return written{}, s.explainMissing(err, v, q.Key, q.Source)
+	}
+	if old != nil && q.Revision == 0 {
+		return s.recreateKey(ctx, v, old, q.Absent)
 	}
 	return s.swap(ctx, v, current, q.Revision, old)
 }
 
 // swap sets a key to next.Value, or deletes the key if next is nil. It does so only if the key's
 // mod revision still equals the parameter "seen", the revision that the user last saw. An existing
-// key keeps its lease, and a new key gets next.Lease.
+// key keeps its lease.
 //
 // The caller has checked that the user may change the version passed as "current". The transaction
 // compares that version's mod revision, so it replaces only the version that was checked, even if
@@ -238,11 +253,7 @@ func (s *Server) swap(
 		if err := checkNotKubernetes(string(current.Key), next.Value); err != nil {
 			return written{}, err
 		}
-		put := &pb.PutRequest{Key: current.Key, Value: next.Value, IgnoreLease: seen != 0}
-		if seen == 0 {
-			put.Lease = next.Lease
-		}
-		op = putOp(put)
+		op = putOp(&pb.PutRequest{Key: current.Key, Value: next.Value, IgnoreLease: seen != 0})
 	}
 	unchanged := compareMod(browse.Single(string(current.Key)), pb.Compare_EQUAL, seen)
 	response, err := s.commit(ctx, v, &pb.TxnRequest{Compare: []*pb.Compare{unchanged}, Success: []*pb.RequestOp{op}})

@@ -3,9 +3,10 @@ package ui
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
+	"maps"
 	"net/http"
+	"slices"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -34,6 +35,7 @@ type prefixRequest struct {
 	Prefix       browse.Key
 	Confirmation browse.Key // the prefix, as typed by the user
 	Revision     int64      `json:",string"` // to delete: the revision that was reviewed; to undo: the revision of the deletion
+	Partial      bool       // an undo skips the keys that have been written since, instead of failing
 }
 
 // prefixReview describes the keys that a deletion would remove.
@@ -116,55 +118,58 @@ func (s *Server) deletePrefix(ctx context.Context, v api.UIUser, q prefixRequest
 
 type restored struct {
 	Restored int `json:"restored"`
-	Skipped  int `json:"skipped"` // keys that exist again, or whose lease has ended
+	Skipped  int `json:"skipped"` // keys that have been written since, or whose lease has ended
 }
 
 // restorePrefix recreates the keys that a prefix had before a revision. It overwrites nothing, so it
-// can be repeated if it fails between two of its transactions.
+// can be repeated with Partial if it fails between two of its transactions.
 func (s *Server) restorePrefix(ctx context.Context, v api.UIUser, q prefixRequest) (resp restored, err error) {
 	if q.Revision <= 1 {
 		return resp, errMalformed
 	}
-	var old, missing []*mvccpb.KeyValue
+	var old []*mvccpb.KeyValue
 	_, err = scanChangeable(ctx, v, q.Prefix, q.Revision-1, func(kv *mvccpb.KeyValue) { old = append(old, kv) })
+	if err != nil || len(old) == 0 {
+		return resp, err
+	}
+	changed, checked, err := s.writtenSince(ctx, v, old, q.Revision)
 	if err != nil {
 		return resp, err
 	}
-	for _, kv := range old {
-		_, err := browse.Get(ctx, source{v}, string(kv.Key), 0)
-		if err != nil && !errors.Is(err, browse.ErrNoKey) {
-			return resp, err
-		}
-		if _, leased := s.d.View().Leases.Lease(lease.ID(kv.Lease)); err != nil && (kv.Lease == 0 || leased) {
-			missing = append(missing, kv)
-		}
+	if len(changed) > 0 && !q.Partial {
+		return resp, &userError{status: http.StatusConflict, Problem: fmt.Sprintf(
+			"Nothing was changed, because there have been writes to %d of the %d keys since the deletion, including %s.",
+			len(changed), len(old), browse.Escape(slices.Min(slices.Collect(maps.Keys(changed)))))}
 	}
-	resp.Skipped = len(old) - len(missing)
+	missing := slices.DeleteFunc(slices.Clone(old), func(kv *mvccpb.KeyValue) bool {
+		_, leased := s.d.View().Leases.Lease(lease.ID(kv.Lease))
+		return changed[string(kv.Key)] || kv.Lease != 0 && !leased
+	})
 	maxOps, maxBytes := v.TxnLimits()
-	for resp.Restored < len(missing) {
-		txn := createBatch(missing[resp.Restored:], maxOps, maxBytes/2)
-		if _, err := s.commit(ctx, v, txn); err != nil {
+	for rest := missing; len(rest) > 0; {
+		batch := firstBatch(rest, maxOps, maxBytes/2)
+		result, err := s.recreate(ctx, v, batch, checked)
+		if err != nil {
 			failure := *toUserError(err)
 			failure.Problem = fmt.Sprintf("Restored %d of %d keys; undo again to continue. The next transaction failed. %s",
 				resp.Restored, len(missing), failure.Problem)
 			return resp, &failure
 		}
-		resp.Restored += len(txn.Success)
+		resp.Restored += len(batch) - result.reverted
+		rest = rest[len(batch):]
 	}
+	resp.Skipped = len(old) - resp.Restored
 	return resp, nil
 }
 
-// createBatch returns a transaction that creates as many of the keys as fit within the limits, in
-// order, and always at least one. The transaction succeeds only if none of those keys exists.
-func createBatch(keys []*mvccpb.KeyValue, maxOps, maxBytes int) *pb.TxnRequest {
-	txn, bytes := &pb.TxnRequest{}, 0
+// firstBatch returns as many of the keys as one transaction can create within the limits, and always at least one.
+func firstBatch(keys []*mvccpb.KeyValue, maxOps, maxBytes int) []*mvccpb.KeyValue {
+	bytes := 0
 	for i, kv := range keys {
 		bytes += 2*len(kv.Key) + len(kv.Value) + opOverhead
 		if i > 0 && (i == maxOps || bytes > maxBytes) {
-			break
+			return keys[:i]
 		}
-		txn.Compare = append(txn.Compare, compareMod(browse.Single(string(kv.Key)), pb.Compare_EQUAL, 0))
-		txn.Success = append(txn.Success, putOp(&pb.PutRequest{Key: kv.Key, Value: kv.Value, Lease: kv.Lease}))
 	}
-	return txn
+	return keys
 }

@@ -13,20 +13,20 @@ func TestDraftsPreserveEveryByte(t *testing.T) {
 		"": false, "\n\ta\n": false, `C:\x41\\`: false, "grüße\u00a0山田\u3000👩\u200d💻": false, "C:\\x86\r\n\r\nb": false,
 		"a\r\nb\r": true, "a\r\nb\n": true, "a\r\r\n": true, "\xff\\x41\n": true, "\x00": true, "\ufeffa": true, "\xe2\x80": true,
 	} {
-		for _, forced := range []bool{false, true} {
-			var received draft
-			testkit.Must(t, json.Unmarshal(testkit.Value(json.Marshal(draftOf(value, forced)))(t), &received))
-			if string(received.value()) != value || received.Escaped != (escaped || forced) || strings.ContainsAny(received.Text, "\r\x00") || received.hasBareBackslash() {
-				t.Errorf("%q became %+v", value, received)
-			}
+		var received draft
+		testkit.Must(t, json.Unmarshal(testkit.Value(json.Marshal(draftOf(value)))(t), &received))
+		if string(testkit.Value(received.value())(t)) != value || received.Escaped != escaped || strings.ContainsAny(received.Text, "\r\x00") {
+			t.Errorf("%q became %+v", value, received)
 		}
 	}
 }
 
 func TestAPastedBackslashIsNotTakenForAnEscape(t *testing.T) {
-	for text, bare := range map[string]bool{`C:\temp\x86`: true, `a\x64`: true, `a\`: true, `\\\n`: true, `C:\\temp\\x64\x0D\xff`: false} {
-		if got := (draft{Text: text, Escaped: true}).hasBareBackslash(); got != bare {
-			t.Errorf("%s: got %t", text, got)
+	for text, bare := range map[string]bool{
+		`C:\temp\x86`: true, `a\x6`: true, `a\`: true, `\\\n`: true, `C:\\temp\\x64\x0D\xff`: false, `k\x00\x2f`: false,
+	} {
+		if _, err := (draft{Text: text, Escaped: true}).value(); (err != nil) != bare {
+			t.Errorf("%s: got %v", text, err)
 		}
 	}
 }

@@ -3,6 +3,7 @@ package ui
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net/http"
 	"strconv"
 	"strings"
@@ -61,7 +62,7 @@ func (s *Server) showKey(ctx context.Context, v api.UIUser, q keyRequest) (resp 
 		kv, resp.Deleted, err = lastVersion(ctx, v, key)
 	}
 	if err != nil {
-		return resp, s.withBackupCommand(err, v, q.Key, q.Revision)
+		return resp, s.explainMissing(err, v, q.Key, q.Revision)
 	}
 	resp.Version = browse.VersionOf(kv)
 	resp.Rendering = browse.Render(kv.Value, q.Format)
@@ -74,6 +75,41 @@ func (s *Server) showKey(ctx context.Context, v api.UIUser, q keyRequest) (resp 
 		resp.ReadOnly = err.Error()
 	}
 	resp.Writable = resp.ReadOnly == ""
+	return resp, nil
+}
+
+type compareRequest struct {
+	Key    browse.Key
+	Left   int64 `json:",string"` // a revision, or 0 for the latest, at which the key need not exist
+	Right  int64 `json:",string"`
+	Format browse.Format
+}
+
+type compareResponse struct {
+	browse.Comparison
+	LeftVersion  *browse.Version `json:"leftVersion,omitempty"` // nil if the key does not exist
+	RightVersion browse.Version  `json:"rightVersion"`
+	Read         int64           `json:"read,string"` // the revision at which the left version was read
+}
+
+// compareVersions returns two versions of a key for display side by side.
+func (s *Server) compareVersions(ctx context.Context, v api.UIUser, q compareRequest) (resp compareResponse, err error) {
+	right, err := browse.Get(ctx, survivors{source{v}}, string(q.Key), q.Right)
+	if err != nil {
+		return resp, s.explainMissing(err, v, q.Key, q.Right)
+	}
+	resp.RightVersion = browse.VersionOf(right)
+	var left []byte
+	query := browse.Query{Interval: browse.Single(string(q.Key)), Revision: q.Left}
+	resp.Read, err = survivors{source{v}}.Scan(ctx, query, func(kv *mvccpb.KeyValue) bool {
+		left = kv.Value
+		resp.LeftVersion = new(browse.VersionOf(kv))
+		return false
+	})
+	if err != nil {
+		return resp, s.explainMissing(err, v, q.Key, q.Left)
+	}
+	resp.Comparison = browse.Compare(left, right.Value, q.Format)
 	return resp, nil
 }
 
@@ -146,14 +182,20 @@ func (s survivors) Scan(ctx context.Context, q browse.Query, visit func(*mvccpb.
 	return q.Revision, nil
 }
 
-// withBackupCommand fills in the command that reads a key from a backup, if err suggests one. Only
-// administrators are told the backup's target.
-func (s *Server) withBackupCommand(err error, v api.UIUser, key browse.Key, revision int64) error {
-	if !errors.Is(err, browse.ErrNoKey) && !errors.Is(err, browse.ErrCompacted) {
+// explainMissing completes an error that says that a key or a revision is missing. It states how far that is
+// known, and fills in the command that reads the key from a backup. Only administrators are told the backup's target.
+func (s *Server) explainMissing(err error, v api.UIUser, key browse.Key, revision int64) error {
+	noKey := errors.Is(err, browse.ErrNoKey)
+	if !noKey && !errors.Is(err, browse.ErrCompacted) {
 		return err
 	}
 	failure := *toUserError(err)
-	if revision > 0 {
+	switch {
+	case noKey && revision > 0:
+		return &userError{status: http.StatusNotFound, Problem: fmt.Sprintf("The key did not exist at revision %d.", revision)}
+	case noKey && !s.d.HasLeader():
+		failure.Problem = "This member does not have the key, but it has no leader, so its data may be stale."
+	case revision > 0:
 		failure.Command = strings.Replace(failure.Command, "REVISION", strconv.FormatInt(revision, 10), 1)
 	}
 	if targets := s.d.Backup.Targets; len(targets) > 0 && v.Admin() {

@@ -2,6 +2,9 @@ package ui
 
 import (
 	"context"
+	"errors"
+	"fmt"
+	"net/http"
 	"strings"
 	"unicode/utf8"
 
@@ -120,9 +123,20 @@ const (
 	patternBytes = 1024 // maximum length of the text to find
 )
 
+var (
+	errLongPattern = &userError{
+		status:  http.StatusBadRequest,
+		Problem: fmt.Sprintf("The text to find can have at most %d bytes.", patternBytes),
+	}
+	errSearchCompacted = &userError{
+		status:  http.StatusGone,
+		Problem: "The revision of this search has been compacted. Search again.",
+	}
+)
+
 type searchRequest struct {
 	Text     string
-	Values   bool
+	Scope    string // "names", "values", or empty for both
 	Prefix   browse.Key
 	From     browse.Key
 	Revision int64 `json:",string"`
@@ -137,30 +151,38 @@ type match struct {
 	Key   browse.Key `json:"key"`
 	Bytes int        `json:"bytes"`
 	// Excerpt has three parts: the text before the value's first match, the match, and the text after it.
+	// It is omitted if the name matches, so that a search for a name reveals no value.
 	Excerpt []string `json:"excerpt,omitempty"`
+}
+
+// query compiles the request. Names are typed as they are shown, with escapes.
+func (q searchRequest) query() (query browse.SearchQuery, err error) {
+	compile := func(text string) (browse.Pattern, error) {
+		if len(text) > patternBytes {
+			return nil, errLongPattern
+		}
+		return browse.SearchRequest{Pattern: text, IgnoreCase: utf8.ValidString(text)}.Compile()
+	}
+	query = browse.SearchQuery{Prefix: q.Prefix, From: q.From, Revision: q.Revision}
+	if q.Scope != "values" {
+		query.Name, err = compile(browse.Unescape(q.Text))
+	}
+	if q.Scope != "names" && err == nil {
+		query.Value, err = compile(q.Text)
+	}
+	return query, err
 }
 
 // search returns one page of the keys whose name or value contains a text, ignoring case.
 func search(ctx context.Context, v api.UIUser, q searchRequest) (resp searchResponse, err error) {
-	if !q.Values { // Names are typed as they are shown.
-		q.Text = browse.Unescape(q.Text)
-	}
-	request := browse.SearchRequest{
-		Prefix:     q.Prefix,
-		Pattern:    q.Text,
-		IgnoreCase: utf8.ValidString(q.Text),
-		Values:     q.Values,
-		From:       q.From,
-		Revision:   q.Revision,
-	}
-	if len(q.Text) > patternBytes {
-		return resp, errMalformed
-	}
-	pattern, err := request.Compile()
+	query, err := q.query()
 	if err != nil {
-		return resp, errMalformed
+		return resp, err
 	}
-	resp.SearchPage, err = browse.Search(ctx, source{v}, request, pageMatches)
+	resp.SearchPage, err = browse.Search(ctx, source{v}, query, pageMatches)
+	if errors.Is(err, browse.ErrCompacted) {
+		return resp, errSearchCompacted
+	}
 	if err != nil {
 		return resp, err
 	}
@@ -171,8 +193,8 @@ func search(ctx context.Context, v api.UIUser, q searchRequest) (resp searchResp
 			return resp, err
 		}
 		m := match{Key: key, Bytes: browse.SizeOf(kv)}
-		if q.Values {
-			m.Excerpt = excerpt(kv.Value, pattern.FindIndex(kv.Value))
+		if !browse.Matches(query.Name, kv.Key) {
+			m.Excerpt = excerpt(kv.Value, query.Value.FindIndex(kv.Value))
 		}
 		resp.Matches = append(resp.Matches, m)
 	}
@@ -181,9 +203,6 @@ func search(ctx context.Context, v api.UIUser, q searchRequest) (resp searchResp
 
 // excerpt returns the text around the match between the two offsets, on one line.
 func excerpt(value []byte, at []int) (parts []string) {
-	if at == nil {
-		return nil
-	}
 	before := value[max(at[0]-excerptBytes, 0):at[0]]
 	after := value[at[1]:min(at[1]+excerptBytes, len(value))]
 	for _, part := range [][]byte{before, value[at[0]:at[1]], after} {

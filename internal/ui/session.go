@@ -120,14 +120,15 @@ func (at port) signOut(w http.ResponseWriter, r *http.Request) {
 
 // userResponse identifies the UI user and the member that serves the web UI.
 type userResponse struct {
-	Member string `json:"member"`
-	User   string `json:"user"` // empty if authentication is disabled
-	Admin  bool   `json:"admin"`
+	Member   string `json:"member"`
+	User     string `json:"user"` // empty if authentication is disabled
+	Admin    bool   `json:"admin"`
+	Password bool   `json:"password,omitempty"` // this port accepts a password
 }
 
-func (s *Server) showUser(_ context.Context, v api.UIUser, _ struct{}) (userResponse, error) {
-	resp := userResponse{Member: browse.Escape(s.d.Name), Admin: v.Admin()}
-	if s.d.View().Users.Enabled() {
+func (at port) showUser(_ context.Context, v api.UIUser, _ struct{}) (userResponse, error) {
+	resp := userResponse{Member: browse.Escape(at.d.Name), Admin: v.Admin(), Password: at.signInError(errNoLink).Password}
+	if at.d.View().Users.Enabled() {
 		resp.User = browse.Escape(v.Name())
 	}
 	return resp, nil

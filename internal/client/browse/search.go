@@ -16,15 +16,21 @@ const (
 	searchBytes = 64 << 20 // bytes examined
 )
 
-// SearchRequest requests one page of the keys that match a pattern.
+// SearchRequest describes a search for a pattern.
 type SearchRequest struct {
-	Prefix     Key
 	Pattern    string // a substring, unless Regexp is set
 	Regexp     bool   // Pattern has RE2 syntax
 	IgnoreCase bool
 	Values     bool  // search the values instead of the names
-	From       Key   // Next from the previous page
-	Revision   int64 `json:",string"` // Revision from the previous page; 0 for the latest
+	Revision   int64 // 0 for the latest
+}
+
+// SearchQuery requests one page of the keys whose name or value matches.
+type SearchQuery struct {
+	Prefix      Key
+	Name, Value Pattern // nil matches nothing
+	From        Key     // Next from the previous page
+	Revision    int64   // Revision from the previous page; 0 for the latest
 }
 
 // SearchPage is one page of a search. It can have a Next but no matches, because the work for a page
@@ -42,6 +48,9 @@ type Pattern interface {
 	// FindIndex returns the start and end of the first match, or nil if there is none.
 	FindIndex(subject []byte) []int
 }
+
+// Matches reports whether the subject contains a match. A nil pattern matches nothing.
+func Matches(p Pattern, subject []byte) bool { return p != nil && p.FindIndex(subject) != nil }
 
 // binaryPattern is a substring that is not valid UTF-8, which a regular expression cannot match.
 type binaryPattern []byte
@@ -74,31 +83,23 @@ func (q SearchRequest) Compile() (Pattern, error) {
 
 // Search returns one page with up to limit matches. Values are matched as they are stored, so a
 // string inside a Kubernetes object is found, but the name of its field is not.
-func Search(ctx context.Context, source Source, q SearchRequest, limit int) (SearchPage, error) {
+func Search(ctx context.Context, source Source, q SearchQuery, limit int) (SearchPage, error) {
 	page := SearchPage{Matches: []Key{}}
-	pattern, err := q.Compile()
-	if err != nil {
-		return page, err
-	}
 	parts, err := Readable(ctx, source, string(q.Prefix))
 	if err != nil {
 		return page, err
 	}
 	page.Limited = !Covers(parts, Prefix(string(q.Prefix)))
 	var examinedBytes, matchedBytes int
-	query := Query{Interval: Interval{From: string(q.From)}, Revision: q.Revision, KeysOnly: !q.Values}
+	query := Query{Interval: Interval{From: string(q.From)}, Revision: q.Revision, KeysOnly: q.Value == nil}
 	page.Revision, err = ScanParts(ctx, source, parts, query, func(kv *mvccpb.KeyValue) bool {
 		if len(page.Matches) == limit || matchedBytes > pageBytes || page.Examined == searchKeys || examinedBytes > searchBytes {
 			page.Next = Key(kv.Key)
 			return false
 		}
-		subject := kv.Key
-		if q.Values {
-			subject = kv.Value
-		}
 		page.Examined++
-		examinedBytes += len(subject)
-		if pattern.FindIndex(subject) != nil {
+		examinedBytes += SizeOf(kv)
+		if Matches(q.Name, kv.Key) || Matches(q.Value, kv.Value) {
 			page.Matches = append(page.Matches, Key(kv.Key))
 			matchedBytes += len(kv.Key)
 		}

@@ -25,6 +25,9 @@ func EscapeLines(raw string) string {
 	return escapeIf(raw, func(r rune) bool { return isInvisible(r) && r != '\n' && r != '\t' })
 }
 
+// EscapeValue is like EscapeLines, but also doubles each backslash, so that Unescape reverses it.
+func EscapeValue(raw string) string { return EscapeLines(strings.ReplaceAll(raw, `\`, `\\`)) }
+
 // isInvisible reports whether a character has no standard appearance. A character that is newer than
 // Go's Unicode tables, such as a recent emoji, counts as visible.
 func isInvisible(r rune) bool {

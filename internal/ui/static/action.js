@@ -28,14 +28,15 @@ export function action(text, signal, run, { kind, submit = false } = {}) {
   };
   const onkeydown = (/** @type {KeyboardEvent} */ event) => event.repeat && event.key === 'Enter' && event.preventDefault();
   const button = /** @type {HTMLButtonElement} */ (h('button', { type: submit ? 'submit' : 'button', class: kind, onclick, onkeydown }, text));
+  let busy = false;
 
   async function start() {
-    if (button.disabled) return;
+    if (busy || button.disabled) return;
     const focused = document.activeElement === button;
-    button.disabled = true;
+    busy = button.disabled = true;
     fill(status);
     const message = await run().catch(refused);
-    button.disabled = false;
+    busy = button.disabled = false;
     if (signal.aborted) return;
     if (focused && document.activeElement === document.body) button.focus({ preventScroll: true });
     if (fill(status, message).hasChildNodes()) status.scrollIntoView({ block: 'nearest' });

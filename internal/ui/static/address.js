@@ -29,7 +29,7 @@ export function addressOf(place) {
   for (const [name, omitted] of Object.entries(defaults)) {
     if ((place[name] ?? omitted) !== omitted) fields.set(name, place[name]);
   }
-  const address = `#${fields}`.replace(/%2F|%3A/g, decodeURIComponent);
+  const address = `#${fields}`.replace(/%2F|%3A/g, decodeURIComponent).replaceAll('+', '%20');
   return address.length > maxAddress ? `#view=${view}` : address;
 }
 
@@ -39,7 +39,7 @@ export function addressOf(place) {
  * @returns {Place}
  */
 export function placeOf(address) {
-  const fields = new URLSearchParams(address.slice(1));
+  const fields = new URLSearchParams(address.slice(1).replaceAll('+', '%2B')); // A typed plus sign is not a space.
   const place = Object.fromEntries([...fields].filter(([name]) => Object.hasOwn(defaults, name)));
   const view = fields.get('view') ?? (fields.has('prefix') ? 'keys' : '');
   if (place.key) return { ...place, view: 'key' };

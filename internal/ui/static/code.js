@@ -62,8 +62,7 @@ export function codeBlock(text, format) {
 }
 
 /**
- * Gives a text area syntax color and line numbers, by drawing its text behind it. A script that sets the
- * text must call `redraw`.
+ * Gives a text area syntax color and line numbers, by drawing its text behind it.
  * @param {HTMLTextAreaElement} area
  */
 export function codeEditor(area) {
@@ -74,5 +73,5 @@ export function codeEditor(area) {
   };
   area.addEventListener('input', redraw);
   redraw();
-  return { element: h('div', { class: 'editor' }, h('div', null, behind, area)), redraw };
+  return h('div', { class: 'editor' }, h('div', null, behind, area));
 }

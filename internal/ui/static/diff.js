@@ -7,8 +7,13 @@ const maxEdits = 2000; // lines; beyond it the lines are compared in the order i
 const around = 3; // equal lines that are shown beside a change
 const mostRows = 2000;
 
-export function sideBySide(leftName, leftText, rightName, rightText) {
-  if (leftText === rightText) return faint(`The values of ${leftName} and ${rightName} show no differences.`);
+// sideBySide shows a comparison that the member has made. Without leftName, the key does not exist on the left.
+export function sideBySide(leftName, rightName, { left, right, notes = [] }) {
+  if (left === right) return faint(leftName ? `The values of ${leftName} and ${rightName} are identical.` : 'The key does not exist, and gets an empty value.');
+  return [differences(leftName || 'no key', left, rightName, right), notes.length > 0 && faint(notes.join(' '))];
+}
+
+function differences(leftName, leftText, rightName, rightText) {
   const pairs = align(...[leftText, rightText].map(text => text ? text.split('\n') : []));
   const near = i => pairs.slice(Math.max(i - around, 0), i + around + 1).some(([a, b]) => a !== b);
   const side = (line, same, tag, sign) => h('td', null, line !== undefined && (same ? `  ${line}` : h(tag, null, `${sign} `, line)));

@@ -1,21 +1,22 @@
 // One key: its value, its lease, its past, and two of its versions side by side.
+import { action } from './action.js';
 import { placeLink } from './address.js';
 import { codeBlock } from './code.js';
 import { sideBySide } from './diff.js';
 import { bytes, count, duration, facts, faint, fill, fillKeepingFocus, h, link, moment, refused, row, table } from './dom.js';
-import { outcomeBanner } from './edit.js';
 import { post, follow, poll, show } from './member.js';
 import { banner, breadcrumbs, button, keyName, mono, title } from './parts.js';
 import { valueButtons } from './value.js';
+import { outcomes } from './write.js';
 
 const formatNames = { json: 'JSON', yaml: 'YAML', text: 'Text', hex: 'Hex' };
-const cutNote = () => faint('The value is truncated. Download it to see all of it.');
 
-export function keyView(place, { go, signal }) {
+export function keyView(place, context) {
+  const { go, amend, signal } = context;
   const { key, revision = '0', separator = '/' } = place;
   const [value, comparison] = [h('div', { id: 'value' }), h('div', { id: 'comparison' })];
-  let format; // that the visitor has chosen
-  const read = (revision, format) => post('key', { key, revision, format }, signal);
+  let { format, picked = {} } = place; // the user's choices of a format and in the history, to which Back returns
+  const latest = () => placeLink('Show the latest', { view: 'key', key, separator }, go);
   const past = h('div', { id: 'past', hidden: true });
   const [actions, news] = [h('div', { class: 'row' }), h('div', { id: 'news', role: 'status' })];
   let known; // the revision that is shown, or 0 if the key does not exist
@@ -33,7 +34,7 @@ export function keyView(place, { go, signal }) {
       drawn.abort();
       past.hidden = true;
       for (const part of [actions, news]) fill(part);
-      fillKeepingFocus(value, refused(error));
+      fillKeepingFocus(value, refused(error), revision !== '0' && h('p', null, latest()));
       return;
     }
     if (v.unchanged) return;
@@ -52,18 +53,19 @@ export function keyView(place, { go, signal }) {
     const text = h('div', null, rendering(v));
     const choose = ({ target }) => {
       format = target.value;
+      amend({ format });
       for (const button of target.parentNode.children) button.setAttribute('aria-pressed', button === target);
-      show(text, signal, async () => rendering(await read(v.revision, format)));
+      show(text, signal, async () => rendering(await post('key', { key, revision: v.revision, format }, signal)));
     };
     past.hidden = false;
     if (!comparing) drawHistory(v);
     return [
-      revision !== '0' && faint('This may not be the latest version. ', placeLink('Show the latest', { view: 'key', key, separator }, go)),
+      revision !== '0' && faint('This may not be the latest version. ', latest()),
       h('div', { class: 'card' },
         h('div', { class: 'bar' },
           h('div', { class: 'row segments', role: 'group', 'aria-label': 'Format' },
             v.formats.map(f => h('button', { value: f, 'aria-pressed': String(f === v.format), onclick: choose }, formatNames[f]))),
-          valueButtons(key, v)),
+          valueButtons(key, v, signal)),
         text),
       facts(
         ['version', `${count(v.version)}, written at revision ${v.revision}`],
@@ -75,8 +77,10 @@ export function keyView(place, { go, signal }) {
   }
 
   function drawHistory(v) {
+    const versionLink = (text, revision) => placeLink(text, { view: 'key', key, revision, separator }, go);
+    const pick = fields => amend({ picked: picked = { ...picked, ...fields } });
     fill(past, h('h2', null, 'History'), h('div', { class: 'beside' },
-      h('div', null, versions(key, v.revision, signal, (text, revision) => placeLink(text, { view: 'key', key, revision, separator }, go), compare)), fill(comparison)));
+      h('div', null, versions(key, v.revision, signal, { versionLink, compare, picked, pick })), fill(comparison)));
   }
 
   if (revision === '0') poll(signal, 2, refresh);
@@ -85,15 +89,14 @@ export function keyView(place, { go, signal }) {
   function compare(left, right) {
     if (!comparison.hasChildNodes()) fill(comparison, faint('Comparing the versions…'));
     show(comparison, signal, async () => {
-      const b = await read(right, format);
-      const a = await read(left, b.format);
-      return [sideBySide(`version ${a.version}`, a.text, `version ${b.version}`, b.text), (a.cut || b.cut) && cutNote()];
+      const c = await post('compare', { key, left, right, format }, signal);
+      return sideBySide(c.leftVersion && `version ${c.leftVersion.version}`, `version ${c.rightVersion.version}`, c);
     });
   }
 
   return [
     breadcrumbs(key, separator, go),
-    title(h('h1', null, keyName(key)), actions), outcomeBanner(place, { go }), news, value, past,
+    title(h('h1', null, keyName(key)), actions), outcomes(place, context), news, value, past,
   ];
 }
 
@@ -111,7 +114,7 @@ function rendering(v) {
   return [
     (v.note || short !== v.text) && faint(v.note, ' ', short !== v.text && link('Show managedFields', toggle)),
     v.bytes ? block : faint('The value is empty.'),
-    v.cut && cutNote(),
+    v.cut && faint('The value is truncated. Download it to see all of it.'),
   ];
 }
 
@@ -121,23 +124,36 @@ const lease = (id, signal) => follow(h('div'), signal, 5, async () => {
   return [mono(id), left === undefined ? `, TTL ${duration(granted)}; the remaining time is unknown without a leader` : `, ${duration(left)} left of ${duration(granted)}`];
 });
 
-// versions lists those from a revision back. At first the two newest are compared.
-function versions(key, revision, signal, versionLink, compare) {
+// versions lists those from a revision back. At first the two newest are compared. picked has the number of rows and
+// the two revisions that the user has chosen before, and pick records such choices.
+function versions(key, revision, signal, { versionLink, compare, picked, pick }) {
   const [list, end] = [table('Versions', ['version', 'revision', 'size', 'left', 'right'], []), h('div')];
   const rows = list.tBodies[0];
   const chosen = side => list.querySelector(`input[name=${side}]:checked`)?.value;
-  const onchange = () => chosen('left') && compare(chosen('left'), chosen('right'));
-  const radio = (side, v, checked) => h('input', { type: 'radio', name: side, value: v.revision, checked, onchange, 'aria-label': `version ${v.version} on the ${side}` });
-  const load = async revision => {
-    const a = await post('past', { key, revision }, signal).catch(error => void fill(end, refused(error)));
-    if (!a) return;
+  const compareChosen = () => chosen('left') && chosen('right') && compare(chosen('left'), chosen('right'));
+  const radio = (side, v, preferred) => h('input', {
+    type: 'radio', name: side, value: v.revision, checked: picked[side] ? picked[side] === v.revision : preferred, 'aria-label': `version ${v.version} on the ${side}`,
+  });
+  list.addEventListener('change', () => {
+    pick({ left: chosen('left'), right: chosen('right') });
+    compareChosen();
+  });
+  let next = revision;
+  const older = action('Older versions', signal, async () => {
     const first = !rows.children.length;
-    rows.append(...a.versions.map((v, i) => row([
-      versionLink(count(v.version), v.revision), v.revision, bytes(v.size), radio('left', v, first && i === 1), radio('right', v, first && i === 0)])));
-    fill(end, a.next && h('button', { onclick: () => load(a.next) }, 'Older versions'),
-      a.compacted && faint('Older versions have been compacted. To read them from a backup, use kvctl get --backup --at.'));
-    if (first) onchange();
-  };
-  load(revision);
-  return [list, end];
+    do {
+      const a = await post('past', { key, revision: next }, signal);
+      const above = rows.children.length;
+      rows.append(...a.versions.map((v, i) => row([
+        versionLink(count(v.version), v.revision), v.revision, bytes(v.size), radio('left', v, above + i === 1), radio('right', v, above + i === 0)])));
+      fill(end, a.compacted && faint('Older versions have been compacted. To read them from a backup, use kvctl get --backup --at.'));
+      next = a.next;
+      older.button.hidden = !next;
+    } while (next && rows.children.length < picked.rows);
+    if (first) compareChosen();
+    else pick({ rows: rows.children.length });
+  });
+  older.button.hidden = true;
+  older.start();
+  return [list, older.button, older.status, end];
 }

@@ -2,11 +2,12 @@
 import { placeLink } from './address.js';
 import { changes } from './changes.js';
 import { bytes, faint, field, form, h, plural, refill, table } from './dom.js';
-import { outcomeBanner } from './edit.js';
 import { post, poll, show } from './member.js';
 import { breadcrumbs, button, empty, keyName, title } from './parts.js';
+import { outcomes } from './write.js';
 
-export function keysView(place, { go, amend, signal }) {
+export function keysView(place, context) {
+  const { go, amend, signal } = context;
   const { prefix = '', separator = '/' } = place;
   let { from = '', earlier = [] } = place; // earlier has the starts of the pages that led to this one
   const input = (name, value, size) => h('input', { name, value, size, autocomplete: 'off', autocapitalize: 'off', spellcheck: 'false' });
@@ -58,7 +59,7 @@ export function keysView(place, { go, amend, signal }) {
     prefix && breadcrumbs(prefix, separator, go),
     title(h('h1', null, prefix ? [h('span', { class: 'spoken' }, 'Keys with prefix '), keyName(prefix)] : 'Keys'),
       prefix && placeLink('Search here', { view: 'search', prefix }, go, { class: 'button' }), deletePrefix, newKey),
-    outcomeBanner(place, { go }),
+    outcomes(place, context),
     h('div', { class: 'tools' }, filter,
       h('details', null, h('summary', null, 'Go to prefix'),
         form(() => go({ view: 'keys', prefix: begins.value, separator: parts.value }),

@@ -11,6 +11,8 @@ const borrowSession = shareSession(stored);
 
 export const hasSession = () => sessionStorage.getItem(stored) !== null;
 
+const authorization = () => hasSession() ? `Bearer ${sessionStorage.getItem(stored)}` : undefined;
+
 // post returns the answer to a question, or throws an error with a sentence and a command. If the
 // visitor is not known, the frame hears of it.
 export async function post(path, question = {}, signal, long) {
@@ -36,7 +38,7 @@ export async function post(path, question = {}, signal, long) {
   if (response.status === 401 && newTab && await borrowSession()) return post(path, question, signal, long);
   const error = Object.assign(new Error(answer.problem), { command: answer.command, password: answer.password, status: response.status });
   error.expected = response.status === 401 && path !== 'sign-in'; // the user has done nothing wrong
-  if (response.status === 401 && !(path === 'sign-in' && hasSession())) { // a failed sign-in does not end a session
+  if (error.expected && headers.Authorization === authorization()) { // a late response does not end a newer session
     sessionStorage.removeItem(stored);
     dispatchEvent(new CustomEvent('signedout', { detail: error }));
     error.signedOut = true;
@@ -47,6 +49,23 @@ export async function post(path, question = {}, signal, long) {
 export async function signIn(credentials) {
   sessionStorage.setItem(stored, (await post('sign-in', credentials)).session);
 }
+
+// signOut makes this tab, and the tabs that share its session, forget the session at once. The result says whether
+// the member has ended it too.
+export function signOut() {
+  const confirmed = post('sign-out').catch(error => error.status === 401);
+  signOuts.postMessage(authorization());
+  forgetSession();
+  return confirmed;
+}
+
+function forgetSession() {
+  sessionStorage.removeItem(stored);
+  dispatchEvent(new Event('forgotten'));
+}
+
+const signOuts = new BroadcastChannel('sign-out');
+signOuts.onmessage = ({ data }) => data && data === authorization() && forgetSession();
 
 const awaited = new WeakMap(); // by element, what it is to show: answers may overtake each other
 

@@ -2,21 +2,25 @@
 //
 // A view is a function of a place and a context, which returns elements. The place says what is shown.
 // It is kept as the state of the history, and in part as the address. The context has go(place), amend(fields)
-// to change the place without drawing it, the visitor, watch(listener) for the state of the cluster, and a
-// signal that ends when the view is left.
+// to change the place without drawing it, the visitor, the tab's memory, watch(listener) for the state of the
+// cluster, and a signal that ends when the view is left.
 import { accessView } from './access.js';
 import { addressOf, placeLink, placeOf, secretOf, tabs } from './address.js';
 import { backupView } from './backup.js';
 import { clusterView } from './cluster.js';
-import { command, faint, field, fill, form, h, link, moment, refill, refused } from './dom.js';
-import { deletePrefixView, deleteView, editView, restoreView } from './edit.js';
+import { faint, fill, h, link, moment, refill, refused } from './dom.js';
+import { deletePrefixView, deleteView, restoreView } from './edit.js';
+import { editView } from './editor.js';
 import { keyView } from './key.js';
 import { keysView } from './keys.js';
 import { leasesView, locksView } from './leases.js';
-import { post, hasSession, poll, signIn } from './member.js';
+import { post, hasSession, poll, signIn, signOut } from './member.js';
+import { Memory } from './memory.js';
 import { positionIn, returnTo } from './position.js';
 import { searchView } from './search.js';
+import { signInView } from './signin.js';
 import { usageView } from './usage.js';
+import { pending } from './write.js';
 
 const views = {
   cluster: clusterView, backup: backupView, keys: keysView, key: keyView, usage: usageView, search: searchView, leases: leasesView,
@@ -26,12 +30,15 @@ const [nav, main, health, who, healthBadge] = ['nav', 'main', '#health', '#visit
 const positions = new Map(); // by entry of the history
 
 let visitor, cluster, listener;
+let memory = new Memory();
 let entry; // identifies the entry of the history that is shown
 let visit = new AbortController(); // ends with the session
 let stay = new AbortController(); // ends with the view
 
+const newEntry = place => ({ ...place, entry: Math.random(), memory: memory.id });
+
 function go(place) {
-  history.pushState({ ...place, entry: Math.random() }, '', addressOf(place));
+  history.pushState(newEntry(place), '', addressOf(place));
   draw();
   main.querySelector('h1').focus({ preventScroll: true });
 }
@@ -41,13 +48,19 @@ function amend(fields) {
   history.replaceState(place, '', addressOf(place));
 }
 
+// voidForgottenEntry empties the entry of the history if it is from before a sign-out.
+function voidForgottenEntry() {
+  if (history.state && history.state.memory !== memory.id) history.replaceState(null, '', location.pathname);
+}
+
 function draw() {
+  voidForgottenEntry();
   if (!visitor) return;
   stay.abort();
   stay = new AbortController();
   listener = null;
   if (entry) positions.set(entry, positionIn(main));
-  if (!history.state) history.replaceState({ ...placeOf(location.hash), entry: Math.random() }, '');
+  if (!history.state) history.replaceState(newEntry(placeOf(location.hash)), '');
   const place = history.state;
   entry = place.entry;
   document.body.dataset.view = place.view;
@@ -61,7 +74,8 @@ function draw() {
   };
   const { signal } = stay;
   const whileShown = change => to => signal.aborted || change(to); // a late response must not affect a newer view
-  fill(main, views[place.view](place, { go: whileShown(go), amend: whileShown(amend), visitor, watch, signal }));
+  const context = { go: whileShown(go), amend: whileShown(amend), visitor, memory, watch, signal };
+  fill(main, pending(place, context), views[place.view](place, context));
   main.querySelector('h1').tabIndex = -1;
   returnTo(main, positions.get(entry), stay.signal);
 }
@@ -101,41 +115,54 @@ function clearPage() {
 
 // enter shows the page to whom the credentials name, or else the session or the connection.
 async function enter(credentials) {
-  try {
-    if (credentials) await signIn(credentials).catch(error => { if (!credentials.link || !hasSession()) throw error; });
-    const known = await post('visitor');
-    clearPage();
-    visitor = known;
-  } catch (error) {
-    if (!error.signedOut) askForCredentials(error);
-    return;
-  }
-  const signOut = () => post('sign-out').catch(() => {}); // which is answered by a request to sign in
-  fill(who, h('span', null, visitor.user ? `${visitor.user} on ` : 'Member ', visitor.member), ' ', hasSession() && link('Sign out', signOut));
+  if (credentials) await signIn(credentials).catch(error => { if (!credentials.link || !hasSession()) throw error; });
+  const known = await post('visitor');
+  clearPage();
+  visitor = known;
+  if (memory.user !== undefined && memory.user !== visitor.user) memory = memory.forget();
+  memory.assignTo(visitor.user);
+  fill(who, h('span', null, visitor.user ? `${visitor.user} on ` : 'Member ', visitor.member), ' ', hasSession() && link('Sign out', leave));
   fill(health, h('p', { class: 'faint' }, 'Querying the members…'));
   const { signal } = visit;
   poll(signal, 5, () => survey(signal));
   draw();
 }
 
-function askForCredentials(error) {
+// askForCredentials shows why the user is not signed in. To try again, it uses the link, if there is one.
+function askForCredentials(reason, link) {
   clearPage();
-  const user = h('input', { name: 'user', autocomplete: 'username', autocapitalize: 'off', required: true });
-  const password = h('input', { name: 'password', type: 'password', autocomplete: 'current-password' });
-  fill(health, !error.expected && refused(error));
-  fill(main, h('div', { id: 'sign-in' }, h('h1', null, 'Sign in'), error.expected && [faint(error.message), command(error.command)], error.password &&
-    form(() => enter({ user: user.value, password: password.value }), field('User', user), field('Password', password), h('button', { class: 'primary' }, 'Sign in'))));
-  user.focus();
+  fill(health, !reason.expected && refused(reason));
+  fill(main, signInView(reason, visit.signal, credentials => enter(credentials ?? (link && { link }))));
+  main.querySelector('input')?.focus();
+}
+
+async function leave() {
+  const confirmed = signOut();
+  const { signal } = visit;
+  if (await confirmed || signal.aborted) return;
+  fill(health, h('p', { class: 'warn' }, 'This tab is signed out, but the member has not confirmed it. The member ends an unused session after 30 minutes.'));
+}
+
+function forgetUser() {
+  memory = memory.forget();
+  voidForgottenEntry();
+  askForCredentials({
+    message: 'Your session has ended. You can get a sign-in link on the member\'s host.', command: 'kvctl ui', expected: true, password: visitor?.password,
+  });
 }
 
 // begin spends the link that the address has, if any, and removes it from there.
 function begin() {
   const link = secretOf(location.hash);
   if (link) history.replaceState(null, '', location.pathname);
-  enter(link && { link });
+  voidForgottenEntry();
+  enter(link && { link }).catch(error => error.signedOut || askForCredentials(error, link));
 }
 
 history.scrollRestoration = 'manual';
-addEventListener('signedout', event => askForCredentials(event.detail));
+addEventListener('signedout', event => askForCredentials(event.detail)); // The same user can sign in again and continue.
+addEventListener('forgotten', forgetUser);
 addEventListener('popstate', () => secretOf(location.hash) ? begin() : draw()); // also fires when the user edits the address
+addEventListener('pageshow', event => event.persisted && location.reload()); // A cached page may be from before a sign-out.
+addEventListener('beforeunload', event => memory.drafts.size > 0 && event.preventDefault());
 begin();

@@ -6,6 +6,8 @@ import { h } from './dom.js';
  * What the frame passes to every view.
  * @typedef {object} Context
  * @property {(place: import('./address.js').Place) => void} go opens another view
+ * @property {(fields: object) => void} amend adds to the place, so that Back returns to the same state
+ * @property {import('./memory.js').Memory} memory
  * @property {{member: string, user: string, admin: boolean}} visitor
  * @property {AbortSignal} signal is aborted when the user leaves the view
  */
@@ -28,10 +30,10 @@ export const badge = (tone, text) => h('span', { class: `badge ${tone}` }, text)
 /**
  * Returns a prominent message, optionally with buttons.
  * @param {Tone} tone
- * @param {string} text
+ * @param {any} text
  * @param {...any} buttons
  */
-export const banner = (tone, text, ...buttons) => h('div', { class: `banner ${tone}` }, h('span', null, text), buttons);
+export const banner = (tone, text, ...buttons) => h('div', { class: `banner ${tone}` }, h('span', null, text), h('div', { class: 'row' }, buttons));
 
 /**
  * Returns the placeholder for a list without entries.
@@ -40,12 +42,14 @@ export const banner = (tone, text, ...buttons) => h('div', { class: `banner ${to
 export const empty = text => h('p', { class: 'empty' }, text);
 
 /**
- * Returns a button that does not submit a form.
+ * Returns a button that does not submit a form. It ignores the second click of a double click, which may have been
+ * meant for the previous view. For a button that starts a request, see action.js.
  * @param {string} text
  * @param {(event: Event) => void} onclick
  * @param {'primary' | 'danger'} [kind]
  */
-export const button = (text, onclick, kind) => h('button', { type: 'button', class: kind, onclick }, text);
+export const button = (text, onclick, kind) =>
+  h('button', { type: 'button', class: kind, onclick: (/** @type {MouseEvent} */ event) => event.detail > 1 || onclick(event) }, text);
 
 /**
  * Returns a view's heading with its actions beside it.

@@ -1,8 +1,8 @@
 // Copying and downloading a value. Both use the stored bytes, because the text that is shown may be
 // reformatted, escaped or truncated.
-import { fill, h } from './dom.js';
+import { action } from './action.js';
+import { h } from './dom.js';
 import { post } from './member.js';
-import { button } from './parts.js';
 
 const reportTime = 4000; // milliseconds for which a success is shown
 const downloadTime = 60_000; // milliseconds that the browser has to start a download
@@ -45,21 +45,15 @@ function download(key, bytes) {
  * Returns the buttons that copy and download a version of a key. A binary value can only be downloaded.
  * @param {string} key
  * @param {{revision: string, binary?: boolean}} version
+ * @param {AbortSignal} signal is aborted when the version is no longer shown
  */
-export function valueButtons(key, { revision, binary }) {
-  const status = h('span', { role: 'status' });
-  const run = (/** @type {(bytes: Uint8Array<ArrayBuffer>) => any} */ use, /** @type {string} */ report) => async () => {
-    try {
-      await use(await storedValue(key, revision));
-      const note = h('span', { class: 'well' }, report);
-      fill(status, note);
-      setTimeout(() => note.remove(), reportTime);
-    } catch (error) {
-      fill(status, h('span', { class: 'wrong' }, error.message));
-    }
-  };
-  const decoder = new TextDecoder('utf-8', { ignoreBOM: true });
-  return h('div', { class: 'row' }, status,
-    !binary && button('Copy', run(bytes => copy(decoder.decode(bytes)), 'Copied')),
-    button('Download', run(bytes => download(key, bytes), '')));
+export function valueButtons(key, { revision, binary }, signal) {
+  const copying = action('Copy', signal, async () => {
+    await copy(new TextDecoder('utf-8', { ignoreBOM: true }).decode(await storedValue(key, revision)));
+    const note = h('span', { class: 'well' }, 'Copied');
+    setTimeout(() => note.remove(), reportTime);
+    return note;
+  });
+  const downloading = action('Download', signal, async () => download(key, await storedValue(key, revision)));
+  return h('div', { class: 'row' }, copying.status, downloading.status, !binary && copying.button, downloading.button);
 }
