@@ -17,7 +17,7 @@ import (
 
 const allowEdit = "--allow-ui-edit"
 
-var editViews = []string{"draft", "put", "delete", "restore", "review-prefix", "delete-prefix", "restore-prefix"}
+var editViews = []string{"draft", "review", "put", "delete", "restore", "review-prefix", "delete-prefix", "restore-prefix"}
 
 // stored returns a key as root reads it, or nil if it does not exist.
 func (m *member) stored(key string) *mvccpb.KeyValue {
@@ -52,7 +52,7 @@ func (m *member) addWriter(name string) {
 // openKey follows a link to a key, without reloading the web UI.
 func (b *tab) openKey(key string) {
 	b.t.Helper()
-	b.eval(`location.hash = new URLSearchParams({ key: %s })`, key)
+	b.eval(`location.hash = 'key=' + encodeURIComponent(%s)`, key)
 	b.sees("h1", key)
 }
 
@@ -92,7 +92,7 @@ func TestTwoUsersWhoEditOneKeyLoseNothing(t *testing.T) {
 	bob.sees("#edit", "Not saved: another client wrote this key at revision 3", "- from carol", "+ <b>from bob</b>")
 	bob.checkAccessible("conflict")
 	m.expect("/app/config", "from carol")
-	bob.press("Save")
+	bob.press("Overwrite revision 3")
 	bob.sees("#value pre", "<b>from bob</b>")
 	bob.sees("#value", lease)
 
@@ -104,6 +104,8 @@ func TestTwoUsersWhoEditOneKeyLoseNothing(t *testing.T) {
 
 	bob.press("Sign out")
 	bob.signIn("alice", "alicesecret")
+	bob.sees("#visitor", "alice")
+	bob.openKey("/app/config")
 	bob.sees("#value", "Your roles cannot change these keys")
 	if got := bob.text(".title button"); got != "" {
 		t.Errorf("a user without write permission has the buttons %s", got)
@@ -158,7 +160,7 @@ func TestKeysAreCreatedDeletedAndRestored(t *testing.T) {
 	b.search("/app/")
 	b.press("exact")
 	b.press("Edit")
-	b.sees("#edit", "a carriage return as")
+	b.sees("label:has(:checked)", "Backslashes begin escapes")
 	b.eval(`(e => { e.focus(); e.setSelectionRange(e.value.length, e.value.length); })(document.querySelector('[name=value]'))`)
 	b.typeKeys("z")
 	b.save()
@@ -204,7 +206,7 @@ func TestAnExistingKeyAndALostResponseAreExplained(t *testing.T) {
 	b.press("New key")
 	b.enter("[name=key]", "/app/t \t{broken")
 	b.press("Review changes")
-	b.sees("#edit", "This key already exists", `- {"a":1}`, "valid JSON, but your text is not")
+	b.sees("#edit", "this key already exists", `- {"a":1}`, "valid JSON, but your text is not")
 
 	// The next save reaches the member, but its response is replaced as a reverse proxy would replace it.
 	b.eval(`(original => window.fetch = async (url, options) => {
@@ -213,10 +215,10 @@ func TestAnExistingKeyAndALostResponseAreExplained(t *testing.T) {
 		window.fetch = original;
 		return new Response('<h1>Gateway Timeout</h1>', { status: 504 });
 	})(window.fetch.bind(window))`)
-	b.press("Save")
-	b.sees("#edit", "may or may not have been applied")
+	b.press("Overwrite revision 2")
+	b.seesInWindow("#edit", "may or may not have been applied")
 	m.expect("/app/t ", "{broken")
-	b.press("Save")
+	b.press("Overwrite revision 2")
 	b.sees("#outcome", "The key already has your text, saved at revision 3.")
 	b.sees("#comparison", `- {"a":1}`, "+ {broken")
 	b.sees("h1", `/app/t\x20`)
@@ -235,7 +237,7 @@ func TestTheReviewNamesTheKeyAndMarksTheChangedCharacters(t *testing.T) {
 	b.sees(".editor .literal", "1000")
 	b.eval(`(e => {
 		e.value = e.value.replace('1000', '1700').replace('🏻', '🏿');
-		e.dispatchEvent(new Event('input'));
+		e.dispatchEvent(new Event('input', { bubbles: true }));
 	})(document.querySelector('[name=value]'))`)
 	b.sees(".editor .literal", "1700")
 	b.press("Review changes")
@@ -248,6 +250,7 @@ func TestTheReviewNamesTheKeyAndMarksTheChangedCharacters(t *testing.T) {
 	for _, c := range []struct{ typed, shown, note, stored string }{
 		{`tools\x64\path`, `tools\\x64\\path`, "stored as you typed it", `tools\x64\path`},
 		{`raw\xff`, `raw\xff`, `\xff as the byte 0xff`, "raw\xff"},
+		{`k\xff\x2f`, `k\xff/`, `\x2f as the byte 0x2f`, "k\xff/"},
 	} {
 		b.press("Keys")
 		b.press("New key")
@@ -273,7 +276,7 @@ func TestAVersionFromBeforeTheCompactionIsRestored(t *testing.T) {
 	c := m.caller()
 	c.gets("restore", `{"key":"/changed","source":"2","revision":"6"}`, 410, "has been compacted")
 	c.gets("restore", `{"key":"/changed","source":"3","revision":"6"}`, 200, "revision")
-	c.gets("restore", `{"key":"/deleted","source":"4"}`, 200, "revision")
+	c.gets("restore", `{"key":"/deleted","source":"4","absent":"7"}`, 200, "revision")
 	c.gets("value", `{"key":"/changed","revision":"3"}`, 200, `"Z29vZA=="`)
 	m.expect("/changed", "good")
 	m.expect("/deleted", "good")
@@ -370,8 +373,8 @@ func TestTheMemberEnforcesTheRulesOfEditing(t *testing.T) {
 	c.gets("delete-prefix", `{"prefix":"/tmp/","confirmation":"/tmp/","revision":"8"}`, 200, `"count":3`)
 	m.put("/tmp/again", "new")
 	m.kvctl("lease revoke", lease)
-	c.gets("restore", `{"key":"/tmp/leased","source":"6"}`, 410, "its lease has ended")
-	c.gets("restore-prefix", `{"prefix":"/tmp/","revision":"9"}`, 200, `{"restored":1,"skipped":2}`)
+	c.gets("restore", `{"key":"/tmp/leased","source":"6","absent":"9"}`, 410, "its lease has ended")
+	c.gets("restore-prefix", `{"prefix":"/tmp/","revision":"9","partial":true}`, 200, `{"restored":1,"skipped":2}`)
 	m.expect("/tmp/again", "new")
 
 	m.addWriter("bob")

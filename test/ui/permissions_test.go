@@ -26,7 +26,7 @@ func TestUserSeesOnlyPermittedKeys(t *testing.T) {
 	}
 	b.checkAccessible("sign-in")
 	b.signIn("alice", "wrong")
-	b.sees("#health", "The user name or password is incorrect", "kvctl user passwd")
+	b.sees("#sign-in", "The user name or password is incorrect", "kvctl user passwd")
 	b.signIn("alice", "alicesecret")
 	b.sees("body", "alice on m1", "healthy", "checks passed")
 	b.press("Backup")
@@ -51,7 +51,7 @@ func TestUserSeesOnlyPermittedKeys(t *testing.T) {
 }
 
 var views = append([]string{
-	"visitor", "cluster", "findings", "curves", "targets", "preview", "keys", "key", "value", "past", "changes", "lease", "usage",
+	"visitor", "cluster", "findings", "curves", "targets", "preview", "keys", "key", "compare", "value", "past", "changes", "lease", "usage",
 	"search", "leases", "locks", "access",
 }, editViews...)
 
@@ -72,7 +72,7 @@ func TestPermissionsAreCheckedOnEveryRequest(t *testing.T) {
 
 	alice := anybody.signedIn(`{"user":"alice","password":"alicesecret"}`)
 	alice.gets("key", `{"key":"/app/a"}`, 200, "hush")
-	for _, view := range []string{"keys", "key", "value", "past", "changes", "targets", "preview", "usage"} {
+	for _, view := range []string{"keys", "key", "compare", "value", "past", "changes", "targets", "preview", "usage"} {
 		alice.gets(view, `{"key":"/inbox","prefix":"/inbox"}`, 403, "an administrator can grant")
 	}
 	alice.gets("findings", `{"hashes":true}`, 403, "the root role")

@@ -192,7 +192,7 @@ func TestOtherUsersSeeOnlyTheirOwnLeasesLocksAndRoles(t *testing.T) {
 		{"locks", `{"prefix":"/partial"}`, `"uncertain":true`},
 		{"locks", `{}`, `"name":"/app/lock"`},
 		{"access", `{}`, `{"name":"alice","roles":["app"]}`},
-		{"search", `{"text":"x","values":true}`, "/app/shared"},
+		{"search", `{"text":"x","scope":"values"}`, "/app/shared"},
 		{"search", `{"text":"e"}`, "/app/shared"},
 	} {
 		status, response := alice.post(c[0], c[1])
