@@ -41,7 +41,9 @@ func (b *tab) editWithConflict(put func(value string), stored func() string) {
 	put("theirs")
 	rejected := func() { b.seesInWindow("#review", "Not saved: another client wrote this key at revision") }
 	b.doubleClick("Save", rejected)
-	b.typeKeys("\r") // Save still has the focus.
+	b.press("Save")
+	rejected()
+	b.typeKeys("\r")
 	rejected()
 	b.picture("overwrite")
 	overwrite := b.text("#review .danger")

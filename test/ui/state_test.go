@@ -169,8 +169,15 @@ func TestSigningOutClearsTheTabEvenIfTheMemberIsUnreachable(t *testing.T) {
 	b.enter("[name=text]", "hush\r")
 	b.sees("#matches", "1 match")
 
+	other := newTab(t)
+	other.open(tn.page)
+	other.eval(`sessionStorage.session = %s`, b.eval(`sessionStorage.session`))
+	other.open(tn.page)
+	other.sees("#visitor", "root")
+
 	tn.closed.Store(true)
 	b.press("Sign out")
+	other.sees("h1", "Sign in")
 	b.seesInWindow("#health", "This tab is signed out, but the member has not confirmed it.")
 	b.signIn("root", "rootsecret")
 	b.seesInWindow("#sign-in", "The member does not respond")

@@ -72,7 +72,7 @@ function undoBanner(undo, place, context) {
     return [banner('warn', error.message, rest.button), rest.status];
   };
   const all = writeAction('Undo', key ?? prefix, context, () => run(false).catch(offerTheRest));
-  return h('div', null, banner('well', undo.text, all.button, button('Dismiss', () => context.memory.removeUndo(undo))), all.status);
+  return h('div', null, banner('well', undo.text, all.button), all.status);
 }
 
 /**
