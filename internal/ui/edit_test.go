@@ -15,7 +15,8 @@ func TestDraftsPreserveEveryByte(t *testing.T) {
 	} {
 		var received draft
 		testkit.Must(t, json.Unmarshal(testkit.Value(json.Marshal(draftOf(value)))(t), &received))
-		if string(testkit.Value(received.value())(t)) != value || received.Escaped != escaped || strings.ContainsAny(received.Text, "\r\x00") {
+		stored := testkit.Value(received.value())(t)
+		if string(stored) != value || received.Escaped != escaped || strings.ContainsAny(received.Text, "\r\x00") {
 			t.Errorf("%q became %+v", value, received)
 		}
 	}

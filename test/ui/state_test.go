@@ -171,6 +171,7 @@ func TestSigningOutClearsTheTabEvenIfTheMemberIsUnreachable(t *testing.T) {
 
 	other := newTab(t)
 	other.open(tn.page)
+	other.sees("h1", "Sign in")
 	other.eval(`sessionStorage.session = %s`, b.eval(`sessionStorage.session`))
 	other.open(tn.page)
 	other.sees("#visitor", "root")

@@ -27,7 +27,8 @@ func Compare(left, right []byte, wanted Format) Comparison {
 	}
 	c := Comparison{Left: a.Text, Right: b.Text}
 	if b.Format != Hex {
-		c.note("The values are formatted as %s, which can hide further differences, such as white space.", strings.ToUpper(string(b.Format)))
+		c.note("The values are formatted as %s, which can hide further differences, such as white space.",
+			strings.ToUpper(string(b.Format)))
 	}
 	if a.Cut || b.Cut {
 		c.note("The comparison is truncated.")

@@ -148,7 +148,7 @@ func TestFindMatchesBytesThatAreNotUTF8(t *testing.T) {
 
 func TestSearchResumesAtOneRevision(t *testing.T) {
 	s := &countingKV{keys: []string{"a.1", "ab1", "b", "cA.1", "d.1", "da.1"}}
-	q := browse.SearchRequest{Pattern: "a.1", IgnoreCase: true}
+	q := browse.SearchQuery{Name: testkit.Value(browse.SearchRequest{Pattern: "a.1", IgnoreCase: true}.Compile())(t)}
 	var got []browse.Key
 	for more := true; more; {
 		page := testkit.Value(browse.Search(t.Context(), s.cluster(), q, 1))(t)
