@@ -300,7 +300,7 @@ that key.`,
 	}
 	return p.keyCommand(cmd, 0, func(args []string) error {
 		return p.scanKeys(cmd, "kvctl locks PREFIX", func(ctx context.Context, c keys.Cluster) error {
-			list, err := browse.Locks(ctx, c, optionalPrefix(args), 0)
+			list, err := browse.Locks(ctx, c, optionalPrefix(args))
 			if err != nil {
 				return err
 			}

@@ -23,7 +23,7 @@ type clusterResponse struct {
 	ID       string           `json:"id"`
 	Revision int64            `json:"revision"`
 	Members  []memberResponse `json:"members"`
-	Backups  []backupResponse `json:"backups"`
+	Backups  []backupResponse `json:"backups"` // nil if the leader has not reported them
 }
 
 type memberResponse struct {
@@ -170,7 +170,7 @@ func (s *Server) beginJob(v api.UIUser) (done func(), err error) {
 	default:
 		return nil, &userError{
 			status:  http.StatusTooManyRequests,
-			Problem: "This member is running another preview or data comparison. Try again when it has finished.",
+			Problem: "This member is running another preview, search of the backup or data comparison. Try again when it has finished.",
 		}
 	}
 }
@@ -178,11 +178,11 @@ func (s *Server) beginJob(v api.UIUser) (done func(), err error) {
 // showUsage returns this member's resource usage by caller.
 func showUsage(ctx context.Context, v api.UIUser, _ struct{}) (usage.Report, error) {
 	report, err := v.Usage(ctx)
-	if err != nil {
+	if err != nil && !v.Admin() {
 		return report, errNoAdmin
 	}
 	for i, c := range report.Callers {
 		report.Callers[i].User = browse.Escape(c.User)
 	}
-	return report, nil
+	return report, err
 }

@@ -28,63 +28,82 @@ const (
 	surveyTimeout = 3 * time.Second // for one round of requests
 	surveyTTL     = 2 * time.Second // how long a result is reused for the same user
 	tokenRetry    = time.Minute     // how long to wait before replacing a new token that a member has rejected
+	maxSurveys    = 16              // concurrent surveys, each for a different user; others wait
 )
 
-// surveys serializes cluster surveys and caches the latest one.
+// surveys holds each user's surveys. A survey waits for its timeouts if members hang, so users must
+// not have to wait for each other.
 type surveys struct {
-	sem  semaphore // capacity 1; guards the other fields
-	last survey    // zero before the first survey
-	// tokens holds each user's token for the other members. It is reused because issuing one adds an
-	// entry to the Raft log. A change of users or roles discards all tokens.
-	tokens       map[string]userToken
+	running semaphore
+
+	mu           sync.Mutex
+	users        map[string]*userSurveys // a change of users or roles discards all entries
 	authRevision uint64
 }
 
-type userToken struct {
+// userSurveys serializes one user's surveys and caches the latest one.
+type userSurveys struct {
+	sem  semaphore // capacity 1; guards the other fields
+	last survey    // zero before the first survey
+	// token identifies the user to the other members. It is reused because issuing one adds an entry
+	// to the Raft log.
 	token     string
 	keepUntil time.Time // the token is not replaced before this time
+}
+
+func (s *surveys) of(user string, authRevision uint64) *userSurveys {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.users == nil || authRevision != s.authRevision {
+		s.users = map[string]*userSurveys{}
+		s.authRevision = authRevision
+	}
+	if s.users[user] == nil {
+		s.users[user] = &userSurveys{sem: make(semaphore, 1)}
+	}
+	return s.users[user]
 }
 
 // survey is the result of a cluster survey made as one user.
 type survey struct {
 	*doctor.Cluster
-	user, token string
+	token string
 }
 
 // survey surveys the cluster with the UI user's permissions.
 func (s *Server) survey(ctx context.Context, v api.UIUser) (survey, error) {
-	if err := s.surveys.sem.acquire(ctx); err != nil {
+	own := s.surveys.of(v.Name(), s.d.View().Users.Revision())
+	if err := own.sem.acquire(ctx); err != nil {
 		return survey{}, err
 	}
-	defer s.surveys.sem.release()
-	if last := s.surveys.last; last.Cluster != nil && last.user == v.Name() && time.Since(last.At) < surveyTTL {
-		return last, nil
+	defer own.sem.release()
+	if own.last.Cluster != nil && time.Since(own.last.At) < surveyTTL {
+		return own.last, nil
 	}
-	if revision := s.d.View().Users.Revision(); s.surveys.tokens == nil || revision != s.surveys.authRevision {
-		s.surveys.tokens = map[string]userToken{}
-		s.surveys.authRevision = revision
+	if err := s.surveys.running.acquire(ctx); err != nil {
+		return survey{}, err
 	}
-	if cached := s.surveys.tokens[v.Name()]; cached.token != "" {
-		result, err := s.surveyWith(ctx, v, cached.token)
-		if !result.rejectsToken(err) || time.Now().Before(cached.keepUntil) {
+	defer s.surveys.running.release()
+	if own.token != "" {
+		result, err := s.surveyWith(ctx, v, own)
+		if !result.rejectsToken(err) || time.Now().Before(own.keepUntil) {
 			return result, err
 		}
 	}
 	signing, cancel := context.WithTimeout(ctx, surveyTimeout)
 	defer cancel()
-	fresh := userToken{token: v.Token(signing)}
-	result, err := s.surveyWith(ctx, v, fresh.token)
+	own.token = v.Token(signing)
+	result, err := s.surveyWith(ctx, v, own)
 	if result.rejectsToken(err) {
-		fresh.keepUntil = time.Now().Add(tokenRetry)
+		own.keepUntil = time.Now().Add(tokenRetry)
 	}
-	s.surveys.tokens[v.Name()] = fresh
 	return result, err
 }
 
-// surveyWith runs one survey and caches its result. The caller holds p.surveys.sem.
-func (s *Server) surveyWith(ctx context.Context, v api.UIUser, token string) (result survey, err error) {
-	result = survey{user: v.Name(), token: token}
-	client, done := s.doctorClient(ctx, v, token)
+// surveyWith runs one survey with the user's token, and caches its result. The caller holds own.sem.
+func (s *Server) surveyWith(ctx context.Context, v api.UIUser, own *userSurveys) (result survey, err error) {
+	result = survey{token: own.token}
+	client, done := s.doctorClient(ctx, v, own.token)
 	defer done()
 	result.Cluster, err = doctor.Survey(ctx, client)
 	if err != nil {
@@ -93,7 +112,7 @@ func (s *Server) surveyWith(ctx context.Context, v api.UIUser, token string) (re
 	if ctx.Err() != nil { // members that had not responded yet would be shown as down
 		return result, ctx.Err()
 	}
-	s.surveys.last = result
+	own.last = result
 	return result, nil
 }
 

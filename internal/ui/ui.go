@@ -71,7 +71,7 @@ type Server struct {
 func New(d Dependencies) *Server {
 	return &Server{
 		d: d, links: newTickets(linkTTL, linkTTL), sessions: newTickets(sessionTTL, sessionIdle),
-		surveys: surveys{sem: make(semaphore, 1)}, reading: make(semaphore, readers), writing: make(semaphore, 1),
+		surveys: surveys{running: make(semaphore, maxSurveys)}, reading: make(semaphore, readers), writing: make(semaphore, 1),
 		job: make(semaphore, 1),
 	}
 }

@@ -41,13 +41,12 @@ type Contender struct {
 // LockList lists locks by name.
 type LockList struct {
 	Locks   []Lock `json:"locks"`
-	More    bool   `json:"more,omitempty"`    // the scan stopped early, so locks and contenders may be missing
 	Limited bool   `json:"limited,omitempty"` // the user's roles cover only part of the prefix
 }
 
-// Locks returns the locks below a prefix, at one revision. If maxKeys is positive, it examines at
-// most that many keys.
-func Locks(ctx context.Context, source Source, prefix string, maxKeys int) (LockList, error) {
+// Locks returns the locks below a prefix, at one revision. It examines all keys, because a holder's
+// key can be anywhere among them.
+func Locks(ctx context.Context, source Source, prefix string) (LockList, error) {
 	list := LockList{Locks: []Lock{}}
 	parts, err := Readable(ctx, source, prefix)
 	if err != nil {
@@ -55,15 +54,10 @@ func Locks(ctx context.Context, source Source, prefix string, maxKeys int) (Lock
 	}
 	list.Limited = !Covers(parts, Prefix(prefix))
 	finder := lockFinder{locks: list.Locks}
-	examined := 0
 	// The scan includes values, because etcd 3.7 omits the lease from a response with only keys.
 	_, err = ScanParts(ctx, source, parts, Query{}, func(kv *mvccpb.KeyValue) bool {
-		examined++
-		list.More = maxKeys > 0 && examined > maxKeys
-		if !list.More {
-			finder.visit(kv)
-		}
-		return !list.More
+		finder.visit(kv)
+		return true
 	})
 	if err != nil {
 		return list, err

@@ -24,8 +24,9 @@ export function clusterView(place, { visitor, watch, signal }) {
 function box(m) {
   const wrong = text => text && h('span', { class: m.canWrite ? 'warn' : 'wrong' }, text);
   const well = m.canWrite && m.role !== 'leaderless';
-  return h('li', { class: m.up ? 'box' : 'box down' },
-    h('h3', null, h('span', null, m.name), ' ', badge(!well ? 'wrong' : m.role === 'leader' ? 'well' : 'faint', m.role)),
+  const tone = m.role === 'unknown' ? 'warn' : !well ? 'wrong' : m.role === 'leader' ? 'well' : 'faint';
+  return h('li', { class: m.role === 'down' ? 'box down' : 'box' },
+    h('h3', null, h('span', null, m.name), ' ', badge(tone, m.role)),
     facts(
       ['version', /^\d/.test(m.program) ? `unknown (etcd API ${m.program})` : m.program], // without metrics, only the API version is known
       ['lag', m.up && (m.lag === undefined ? 'unknown' : m.lag ? plural(m.lag, 'entry', 'entries') : 'none')],

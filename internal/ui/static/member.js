@@ -16,7 +16,8 @@ export const hasSession = () => sessionStorage.getItem(stored) !== null;
 export async function post(path, question = {}, signal, long) {
   const headers = { 'Content-Type': 'application/json' };
   if (hasSession()) headers.Authorization = `Bearer ${sessionStorage.getItem(stored)}`;
-  const signals = [signal, !long && AbortSignal.timeout(patience)].filter(Boolean);
+  const timeout = long ? undefined : AbortSignal.timeout(patience);
+  const signals = [signal, timeout].filter(Boolean);
   let response, answer;
   try {
     response = await fetch(`api/${path}`, { method: 'POST', headers, body: JSON.stringify(question), signal: AbortSignal.any(signals) });
@@ -27,8 +28,12 @@ export async function post(path, question = {}, signal, long) {
   if (response && !response.ok && !answer?.problem) {
     throw Object.assign(new Error(`A proxy responded with status ${response.status} in place of the member.`), { silent: true });
   }
+  if (answer === undefined && timeout?.aborted) {
+    throw Object.assign(new Error(`The member has not responded within ${patience / 1000} seconds. It may be busy or unreachable.`),
+      { command: 'kvctl status', silent: true });
+  }
   if (answer === undefined) {
-    throw Object.assign(new Error('The member does not respond at this address. It has stopped, has closed the port, or has rejected your client certificate. You can get a new link on its host.'),
+    throw Object.assign(new Error('The member does not respond at this address. Check the network or tunnel, your client certificate, and whether the member is running. You can get a new link on its host.'),
       { command: 'kvctl ui', silent: true });
   }
   if (response.ok) return answer;
