@@ -27,6 +27,7 @@ const (
 type Backup struct {
 	Target   string    `json:"target"`
 	Last     time.Time `json:"last,omitzero"`    // when the backup was last up to date; zero if never under this leader
+	Newest   time.Time `json:"-"`                // latest point in time that a restore accepts; zero if unknown
 	Verified time.Time `json:"proven,omitzero"`  // latest point in time verified by a test restore; zero if none
 	Broken   bool      `json:"broken,omitempty"` // the latest verification failed
 	Fault    string    `json:"fault,omitempty"`  // the "kind" label of kvd_backup_fault, if a fault is active
@@ -55,6 +56,8 @@ func addBackupSample(all []Backup, s sample) []Backup {
 	switch b := &all[at]; name {
 	case "last_timestamp_seconds":
 		b.Last = timeOf(s.value)
+	case "newest_timestamp_seconds":
+		b.Newest = timeOf(s.value)
 	case "proven_timestamp_seconds":
 		b.Verified = timeOf(s.value)
 		b.verifies = true
@@ -126,10 +129,10 @@ func (b Backup) Describe(now time.Time) (Severity, string) {
 }
 
 func (e *examination) checkBackup(r *report) {
-	leader := e.Leader()
-	if leader == nil || leader.metrics == nil {
+	if !e.BackupsKnown() {
 		return
 	}
+	leader := e.Leader()
 	if len(e.Backups()) == 0 {
 		remedy := "set backup in kvd.toml on every member, unless you back up with snapshots or \"kvd backup run\""
 		if !leader.isKvd() {

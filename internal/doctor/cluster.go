@@ -97,12 +97,18 @@ func (c *Cluster) Revision() (newest int64) {
 	return newest
 }
 
+// BackupsKnown reports whether a leader has reported its continuous backups, or that it has none.
+func (c *Cluster) BackupsKnown() bool {
+	leader := c.Leader()
+	return leader != nil && leader.metrics != nil
+}
+
 // Backups returns the continuous backups that the leader uploads.
 func (c *Cluster) Backups() []Backup {
-	if leader := c.Leader(); leader != nil && leader.metrics != nil {
-		return leader.metrics.backups
+	if !c.BackupsKnown() {
+		return nil
 	}
-	return nil
+	return c.Leader().metrics.backups
 }
 
 // lastFault returns the most recent fault that any member detected at a target while it was the

@@ -31,7 +31,26 @@ const maxListings = 4
 
 // NewPlan selects the objects that restore a point in time. It prefers the newest generation that
 // covers the point, because the cluster continued from that generation.
+//
+// Times are shown in whole seconds, so the time shown for the start of a generation precedes its
+// first snapshot. That time selects the snapshot, unless an older generation covers it.
 func NewPlan(ctx context.Context, h *backup.History, goal backup.PointInTime) (*Plan, error) {
+	p, err := exactPlan(ctx, h, goal)
+	if !errors.Is(err, ErrNoPointInTime) {
+		return p, err
+	}
+	for i := range h.Generations {
+		span, ok := h.Generations[i].Span()
+		if ok && span.From.Truncate(time.Second).Equal(goal.Time) && cmp.Or(goal.Generation, span.Generation) == span.Generation {
+			goal.Time = span.From
+			return exactPlan(ctx, h, goal)
+		}
+	}
+	return nil, err
+}
+
+// exactPlan is NewPlan without the allowance for times in whole seconds.
+func exactPlan(ctx context.Context, h *backup.History, goal backup.PointInTime) (*Plan, error) {
 	if goal.Generation == "" {
 		if err := h.CheckOverlaps(ctx, goal); err != nil {
 			return nil, err

@@ -69,6 +69,24 @@ func TestPlanFindsPointsInTimeDespiteClockJumps(t *testing.T) {
 	}
 }
 
+func TestPlanAcceptsTheStartOfAGenerationInWholeSeconds(t *testing.T) {
+	const one, two, fraction = "000001-00000000", "000002-00000000", 700 * time.Millisecond
+	p := backuptest.NewBuilder(t)
+	p.AddSnapshot(one, 10, 5, backuptest.Minute(0).Add(fraction))
+	p.AddSnapshot(two, 3, 100, backuptest.Minute(8).Add(fraction))
+	for minute, generation := range map[int]string{0: one, 8: two} {
+		shown := backuptest.Minute(minute)
+		if got, err := p.Plan(backup.PointInTime{Time: shown}); err != nil || got.Snapshot.Generation != generation {
+			t.Errorf("%v: %+v, %v", shown, got, err)
+		}
+		for _, at := range []time.Time{shown.Add(-time.Second), shown.Add(fraction / 2), shown.Add(time.Second)} {
+			if got, err := p.Plan(backup.PointInTime{Time: at}); !errors.Is(err, restore.ErrNoPointInTime) {
+				t.Errorf("%v: %+v, %v", at, got, err)
+			}
+		}
+	}
+}
+
 func TestPlanFindsTheFirstRevisionInASnapshotWithoutKeys(t *testing.T) {
 	p := backuptest.NewBuilder(t)
 	p.AddSnapshot("000001-00000000", 10, 0, backuptest.Minute(0))

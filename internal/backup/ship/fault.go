@@ -75,7 +75,7 @@ func (f *faults) raiseLoss(loss *fault) {
 			slog.String("kind", string(loss.kind)), slog.String("error", loss.description))
 	}
 	f.metrics.lastFault[f.loss.kind].SetToCurrentTime()
-	f.metrics.last.Set(unixSeconds(loss.restorableUntil))
+	f.metrics.setNewest(loss.restorableUntil)
 }
 
 // clearLoss records that the target can restore the current state again, starting from snapshot.

@@ -12,7 +12,7 @@ import (
 // metrics holds the metric vectors that all targets share.
 type metrics struct {
 	sending, last, verified, broken *prometheus.GaugeVec
-	fault, lastFault                *prometheus.GaugeVec
+	newest, fault, lastFault        *prometheus.GaugeVec
 	snapshotFailures                *prometheus.GaugeVec
 	bytes, failures                 *prometheus.CounterVec
 }
@@ -30,6 +30,9 @@ func newMetrics(registry prometheus.Registerer, verifies bool) *metrics {
 			"1 if this member uploads the cluster's backup to the target, otherwise 0. The leader uploads the backup.", "target"),
 		last: f.Gauges("kvd_backup_last_timestamp_seconds",
 			"Last time at which the target could restore everything that this member had applied.", "target"),
+		newest: f.Gauges("kvd_backup_newest_timestamp_seconds",
+			"Newest point in time that a restore from the target accepts, as far as this member knows. "+
+				"In an idle cluster, it advances once a minute.", "target"),
 		verified: verification.Gauges("kvd_backup_proven_timestamp_seconds",
 			"Newest point in time that was verified by restoring it from the target and comparing its hash with the "+
 				"cluster's; 0 if this member knows of none.", "target"),
@@ -52,7 +55,7 @@ func newMetrics(registry prometheus.Registerer, verifies bool) *metrics {
 // targetMetrics holds the series of one target.
 type targetMetrics struct {
 	sending, last, verified, broken prometheus.Gauge
-	snapshotFailures                prometheus.Gauge
+	newest, snapshotFailures        prometheus.Gauge
 	failures, segments, snapshot    prometheus.Counter
 	fault, lastFault                map[faultKind]prometheus.Gauge
 }
@@ -61,6 +64,7 @@ func (m *metrics) of(name string) targetMetrics {
 	t := targetMetrics{
 		sending:   m.sending.WithLabelValues(name),
 		last:      m.last.WithLabelValues(name),
+		newest:    m.newest.WithLabelValues(name),
 		verified:  m.verified.WithLabelValues(name),
 		broken:    m.broken.WithLabelValues(name),
 		failures:  m.failures.WithLabelValues(name),
@@ -76,6 +80,17 @@ func (m *metrics) of(name string) targetMetrics {
 		t.lastFault[k] = m.lastFault.WithLabelValues(name, string(k))
 	}
 	return t
+}
+
+// setNewest records the time at which the restorable part of the backup ends. The zero time means
+// that there is no such part.
+func (t targetMetrics) setNewest(end time.Time) { t.setCurrent(end, end) }
+
+// setCurrent is like setNewest for a backup that still had every entry at a later time. Only the
+// member knows this until the next heartbeat, so a restore does not accept that time.
+func (t targetMetrics) setCurrent(end, checked time.Time) {
+	t.newest.Set(unixSeconds(end))
+	t.last.Set(unixSeconds(checked))
 }
 
 // unixSeconds converts a time to a gauge value. The zero time becomes 0.

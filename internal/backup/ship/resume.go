@@ -147,7 +147,7 @@ func (s *session) loadGeneration(ctx context.Context, g *backup.Generation, newe
 		verifiedAt = verification.Time
 	}
 	s.verifier.setVerified(verifiedAt)
-	s.metrics.last.Set(0)
+	s.metrics.setNewest(time.Time{})
 	if ok {
 		s.shipper.snapshot = snapshot
 		for _, obj := range g.Segments {
@@ -155,7 +155,7 @@ func (s *session) loadGeneration(ctx context.Context, g *backup.Generation, newe
 				s.shipper.logBytes += obj.Size
 			}
 		}
-		s.metrics.last.Set(unixSeconds(newest.Time))
+		s.metrics.setNewest(newest.Time)
 		s.raiseLoss(findLoss(g, snapshot, newest.Last))
 	}
 	if end.Snapshot > 0 && !slices.ContainsFunc(g.Snapshots, func(obj backup.Object) bool { return obj.Last >= end.Snapshot }) {

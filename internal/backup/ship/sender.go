@@ -297,7 +297,7 @@ func (s *stream) send(ctx context.Context, view *state.View, seen time.Time, all
 		s.due = time.Now().Add(s.options.Interval)
 	}
 	if shipper.hasSnapshot() && s.faults.loss == nil { // otherwise the uploaded log cannot be restored
-		s.metrics.last.Set(unixSeconds(seen))
+		s.metrics.setCurrent(shipper.reached, seen)
 	}
 	return nil
 }
@@ -326,7 +326,7 @@ func (s *stream) startSession(ctx context.Context, term uint64) (err error) {
 	}
 	next := newSession(s.destination, term, &s.faults, &s.delivered)
 	if len(all) == 0 {
-		s.metrics.last.Set(0)
+		s.metrics.setNewest(time.Time{})
 		err = s.checkWiped(ctx, next)
 	}
 	if s.options.Forced && !s.hadSession { // force-new-cluster keeps the revision, and the old cluster may still be writing.

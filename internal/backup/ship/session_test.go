@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"math"
 	"os"
 	"path/filepath"
 	"strings"
@@ -151,6 +152,24 @@ func TestHeartbeatsKeepAnIdleBackupCurrent(t *testing.T) {
 		made, view := backuptest.Rebuild(t, backuptest.History(t, dir), backup.PointInTime{Time: asked})
 		if backuptest.ValueOf(t, view, "key") != "value" || made.Revision != 2 {
 			t.Errorf("%+v, key is %q", made, backuptest.ValueOf(t, view, "key"))
+		}
+	})
+}
+
+func TestReportedEndOfAnIdleBackupCanBeRestored(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir := t.TempDir()
+		w := newRealisticDataDir(t).start(t).backUp(dir, nil, Options{})
+		w.write("value", 3*time.Second)
+		for range 6 { // between two heartbeats, and across one
+			advance(15 * time.Second)
+			end := time.UnixMilli(int64(math.Round(1000 * gaugeOf(t, w.metrics.newest))))
+			if got := restored(t, backuptest.History(t, dir), backup.PointInTime{Time: end}); got != "value 3" {
+				t.Errorf("at %v, the key is %q", end, got)
+			}
+			if age := unixSeconds(time.Now()) - gaugeOf(t, w.metrics.last); age > 7 {
+				t.Errorf("the backup seems to be %.0f seconds behind", age)
+			}
 		}
 	})
 }
