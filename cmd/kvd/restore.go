@@ -13,7 +13,6 @@ import (
 
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/backup"
@@ -170,24 +169,22 @@ func runPreview(ctx context.Context, t *tool, from string, point *pointInTimeFla
 	return point.read(ctx, t, history, o.Progress, func(past *pastDatabase) error {
 		result := &previewResult{
 			Cluster: history.Cluster, At: past.At.String(), Revision: past.Revision, Candidates: past.candidates,
-			Summary: putback.Summary{Compared: len(live.endpoints) > 0},
 		}
 		result.Oldest, result.Newest = history.Range()
-		now := func(*pb.RangeRequest) (*pb.RangeResponse, error) { return &pb.RangeResponse{}, nil }
-		if result.Compared {
+		var cluster *putback.Cluster
+		if len(live.endpoints) > 0 {
 			running, err := live.Dial(ctx, live.endpoints)
 			if err != nil {
 				return err
 			}
 			defer running.Close()
-			cluster := putback.NewCluster(running.ActiveConnection())
+			cluster = new(putback.NewCluster(running.ActiveConnection()))
 			if _, err := cluster.Probe(ctx, live.Prefix); err != nil {
 				return fmt.Errorf("compare with the cluster at %s: %w",
 					strings.Join(live.endpoints, ", "), cmp.Or(ctx.Err(), err))
 			}
-			now = cluster.Reader(ctx)
 		}
-		if err := result.Count(past.Range, now, live.Prefix); err != nil {
+		if err := result.Count(ctx, past.Range, cluster, live.Prefix); err != nil {
 			return fmt.Errorf("read the keys: %w", err)
 		}
 		return result.print(t)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/dustin/go-humanize"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -60,6 +61,15 @@ func countRequest(prefix string) *pb.RangeRequest {
 // Reader returns a function that reads the cluster's keys with retries, until ctx is canceled.
 func (c Cluster) Reader(ctx context.Context) keys.RangeFunc {
 	return func(r *pb.RangeRequest) (*pb.RangeResponse, error) { return callWithRetry(ctx, c.KV.Range, r) }
+}
+
+// hasLease reports whether the lease of a key still exists.
+func (c Cluster) hasLease(ctx context.Context, kv *mvccpb.KeyValue) (bool, error) {
+	response, err := callWithRetry(ctx, c.Leases.LeaseTimeToLive, &pb.LeaseTimeToLiveRequest{ID: kv.GetLease()})
+	if err != nil && !is(err, rpctypes.ErrLeaseNotFound) {
+		return false, fmt.Errorf("look up lease %016x of %q: %w", kv.GetLease(), kv.GetKey(), rpctypes.Error(err))
+	}
+	return err == nil && response.GetTTL() >= 0, nil
 }
 
 // callWithRetry sends a request and retries transient failures. The request must be safe to repeat.

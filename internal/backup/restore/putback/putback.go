@@ -125,11 +125,11 @@ func Compare(ctx context.Context, source Source, cluster Cluster, o Options) (*P
 func (p *Plan) addWrite(ctx context.Context, group *Group, kv *mvccpb.KeyValue, w planned, o Options) error {
 	l, known := p.leases[kv.GetLease()]
 	if !known {
-		response, err := callWithRetry(ctx, p.cluster.Leases.LeaseTimeToLive, &pb.LeaseTimeToLiveRequest{ID: kv.GetLease()})
-		if err != nil && !is(err, rpctypes.ErrLeaseNotFound) {
-			return fmt.Errorf("look up lease %016x of %q: %w", kv.GetLease(), kv.GetKey(), rpctypes.Error(err))
+		exists, err := p.cluster.hasLease(ctx, kv)
+		if err != nil {
+			return err
 		}
-		l.usable = err == nil && response.GetTTL() >= 0
+		l.usable = exists
 		if ttl, ok := p.source.LeaseTTL(kv.GetLease()); !l.usable && ok && o.RegrantLeases {
 			l = lease{usable: true, regrant: ttl}
 			p.Regrants++

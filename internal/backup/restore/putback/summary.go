@@ -1,9 +1,11 @@
 package putback
 
 import (
+	"context"
 	"slices"
 	"strings"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"kvd/internal/client/keys"
@@ -12,15 +14,25 @@ import (
 // Summary describes the keys at a point in time, grouped by prefix, and how a running cluster
 // differs from them. It is part of the JSON output of "kvd restore --preview".
 type Summary struct {
-	Compared bool             `json:"compared"` // the keys were compared with a running cluster
-	Total    PrefixSummary    `json:"total"`
-	Prefixes []*PrefixSummary `json:"prefixes"` // sorted by prefix
+	Compared    bool             `json:"compared"` // the keys were compared with a running cluster
+	Total       PrefixSummary    `json:"total"`
+	Prefixes    []*PrefixSummary `json:"prefixes"`              // sorted by prefix
+	Differences *Differences     `json:"differences,omitempty"` // nil unless Compared
 }
 
-// Count fills in the summary from the keys that have the prefix. The functions then and now read
-// the past and the current state. The caller sets Compared first, and calls Count once.
-func (s *Summary) Count(then, now keys.RangeFunc, prefix string) error {
+// Count fills in the summary from the keys that have the prefix, and compares them with the cluster
+// unless that is nil. The caller calls Count once.
+func (s *Summary) Count(ctx context.Context, then keys.RangeFunc, cluster *Cluster, prefix string) error {
+	now := func(*pb.RangeRequest) (*pb.RangeResponse, error) { return &pb.RangeResponse{}, nil }
+	if cluster != nil {
+		now = cluster.Reader(ctx)
+		s.Compared = true
+		s.Differences = &Differences{cluster: *cluster, leases: map[int64]bool{0: true}}
+	}
 	for pair, err := range keys.Pairs(keys.Current(then, prefix), keys.Current(now, prefix)) {
+		if err == nil && s.Compared {
+			err = s.Differences.add(ctx, pair)
+		}
 		if err != nil {
 			return err
 		}

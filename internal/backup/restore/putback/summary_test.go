@@ -9,6 +9,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"kvd/internal/client/keys"
+	"kvd/internal/testkit"
 )
 
 func TestSummaryCountsDifferencesByPrefix(t *testing.T) {
@@ -34,5 +35,20 @@ func TestSummaryCountsDifferencesByPrefix(t *testing.T) {
 	want := []string{`"" 0 +1 ~0 -0`, `"/registry/pods/" 2 +1 ~1 -0`, `"/registry/secrets/" 2 +0 ~0 -2`, `"app/x/" 0 +1 ~0 -0`}
 	if !slices.Equal(got, want) {
 		t.Errorf("%s\nwant\n%s", strings.Join(got, "\n"), strings.Join(want, "\n"))
+	}
+}
+
+func TestDifferencesCountAllKeysAndNameABoundedNumber(t *testing.T) {
+	var s Summary
+	testkit.Must(t, s.Count(t.Context(), generatedKeys(3000).Range, &Cluster{KV: emptyKV{}}, "app/"))
+	if missing := s.Differences.Missing; missing.Count != 3000 || len(missing.Keys) != maxListedKeys {
+		t.Errorf("%d keys are counted, and %d named", missing.Count, len(missing.Keys))
+	}
+	var long KeyList
+	for _, size := range []int{1, maxListedBytes, 1} {
+		long.add(make([]byte, size))
+	}
+	if long.Count != 3 || len(long.Keys) != 1 {
+		t.Errorf("with a long name, %d keys are counted, and %d named", long.Count, len(long.Keys))
 	}
 }
