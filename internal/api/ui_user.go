@@ -201,11 +201,11 @@ func (u UIUser) TimeToLive(ctx context.Context, id int64) (int64, error) {
 	return reply.(*pb.LeaseTimeToLiveResponse).GetTTL(), nil
 }
 
-// Serve serves the RPCs for reading keys and inspecting the member until ctx is canceled. Every
-// client of the listener is treated as this user, so the listener must be private.
+// Serve serves the RPCs for reading keys and leases and inspecting the member until ctx is canceled.
+// Every client of the listener is treated as this user, so the listener must be private.
 func (u UIUser) Serve(ctx context.Context, l net.Listener) error {
 	handlers := rpc.Handlers{}
-	for _, name := range []string{rpc.Range, rpc.Status, rpc.MemberList, rpc.Alarm, rpc.AuthStatus, rpc.HashKV} {
+	for _, name := range []string{rpc.Range, rpc.LeaseTimeToLive, rpc.Status, rpc.MemberList, rpc.Alarm, rpc.AuthStatus, rpc.HashKV} {
 		handlers[name] = u.s.dispatcher.handlers[name]
 	}
 	server := rpc.NewServer(rpc.Options{Handlers: handlers, User: func(net.Conn) string { return u.name }, Grace: u.s.o.Grace})

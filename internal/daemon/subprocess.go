@@ -42,12 +42,12 @@ const (
 
 var (
 	errNoMemory  = errors.New("not enough memory")
-	errChildBusy = errors.New("a backup verification or another preview is running on this member")
+	errChildBusy = errors.New("this member is verifying its backup, or reading it for another request")
 )
 
 // childRunner runs the commands of this binary that build a copy of the database: backup
-// verification and restore preview. They run in a child process, so that their failure cannot take
-// down the member.
+// verification, restore preview and a key's history. They run in a child process, so that their
+// failure cannot take down the member.
 //
 // The child shares the member's cgroup, and Kubernetes kills the whole container after a single OOM
 // kill. A separate cgroup for the child would require privileges, and RLIMIT_AS would count the
@@ -84,24 +84,24 @@ func (r *childRunner) run(ctx context.Context, name string, args ...string) ([]b
 	select {
 	case r.slot <- struct{}{}:
 		defer func() { <-r.slot }()
-		return r.runLocked(ctx, name, args)
+		return r.runLocked(ctx, name, nil, args)
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
 }
 
-// tryRun is like run, but returns errChildBusy instead of waiting.
-func (r *childRunner) tryRun(ctx context.Context, name string, args ...string) ([]byte, error) {
+// tryRun is like run, but returns errChildBusy instead of waiting. input may be nil.
+func (r *childRunner) tryRun(ctx context.Context, name string, input io.Reader, args ...string) ([]byte, error) {
 	select {
 	case r.slot <- struct{}{}:
 		defer func() { <-r.slot }()
-		return r.runLocked(ctx, name, args)
+		return r.runLocked(ctx, name, input, args)
 	default:
 		return nil, errChildBusy
 	}
 }
 
-func (r *childRunner) runLocked(ctx context.Context, name string, args []string) ([]byte, error) {
+func (r *childRunner) runLocked(ctx context.Context, name string, input io.Reader, args []string) ([]byte, error) {
 	scratch := filepath.Join(r.home, "kvd", name)
 	// A killed member may have left the directory behind.
 	if err := errors.Join(os.RemoveAll(scratch), os.MkdirAll(scratch, 0o700)); err != nil {
@@ -113,7 +113,7 @@ func (r *childRunner) runLocked(ctx context.Context, name string, args []string)
 	}
 	pools := r.pools()
 	if len(pools) == 0 {
-		return runSelf(ctx, scratch, unknownAllowance, args)
+		return runSelf(ctx, scratch, unknownAllowance, input, args)
 	}
 	allowance, err := childAllowance(pools, r.indexBytes()+childBaseBytes)
 	if err != nil {
@@ -124,7 +124,7 @@ func (r *childRunner) runLocked(ctx context.Context, name string, args []string)
 	defer watching.Wait()
 	defer kill(nil)
 	watching.Go(func() { kill(watchHeadroom(ctx, pools)) })
-	return runSelf(ctx, scratch, allowance, args)
+	return runSelf(ctx, scratch, allowance, input, args)
 }
 
 // childAllowance returns how much memory a child may use, or errNoMemory if that is less than it needs.
@@ -160,7 +160,7 @@ func watchHeadroom(ctx context.Context, pools []memlimit.MemoryPool) error {
 
 // runSelf runs a command of this binary in a child process that dies with the member. If ctx is
 // canceled, it kills the child and returns the cause.
-func runSelf(ctx context.Context, scratch string, allowance int64, args []string) ([]byte, error) {
+func runSelf(ctx context.Context, scratch string, allowance int64, input io.Reader, args []string) ([]byte, error) {
 	ctx, kill := context.WithCancelCause(ctx)
 	defer kill(nil)
 	runtime.LockOSThread() // Pdeathsig fires when the thread that started the child exits.
@@ -172,6 +172,7 @@ func runSelf(ctx context.Context, scratch string, allowance int64, args []string
 	cmd.WaitDelay = pipeTimeout
 	stdout := &boundedBuffer{limit: allowance / outputFraction, overflow: kill}
 	stderr := &boundedBuffer{limit: allowance / outputFraction, overflow: kill}
+	cmd.Stdin = input
 	cmd.Stdout = stdout
 	cmd.Stderr = stderr
 	err := cmd.Run()

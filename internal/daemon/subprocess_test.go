@@ -92,7 +92,7 @@ func TestChildIsTheFirstChoiceOfTheOOMKiller(t *testing.T) {
 func TestChildThatDoesNotFitIsNotStarted(t *testing.T) {
 	r, used := testRunner(t)
 	used.Store(60 * mib)
-	_, err := (&spaceMonitor{children: r}).runPreview(t.Context(), childArgs("score")...)
+	_, err := (&spaceMonitor{children: r}).readBackup(t.Context(), nil, childArgs("score")...)
 	testkit.Contains(t, fmt.Sprint(err), "not enough memory", "48 MB are needed", "63 MB of 126 MB (memory.max)", "on another host")
 }
 
@@ -113,7 +113,7 @@ func TestOnlyOneChildRunsAtATime(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	ended := startBlockedChild(ctx, t, r)
-	if _, err := (&spaceMonitor{children: r}).runPreview(t.Context(), childArgs("score")...); !errors.Is(err, errChildBusy) {
+	if _, err := (&spaceMonitor{children: r}).readBackup(t.Context(), nil, childArgs("score")...); !errors.Is(err, errChildBusy) {
 		t.Errorf("a preview beside a verification: %v", err)
 	}
 	cancel()

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 	"os"
 
@@ -32,7 +33,7 @@ func (m *memberRole) serveUI() {
 		ID: m.opened.ID, Name: c.Member.Name, API: m.api, View: m.replica.View, Sample: m.sample, HasLeader: m.info.hasLeader,
 		Connected: func(id member.ID) bool { return !m.transport.ActiveSince(id).IsZero() },
 		TLS:       m.tls.clientConfig, Monitoring: m.web.Metrics(),
-		Backup: ui.Backup{Targets: c.Backup.Targets, KeyFile: c.Backup.KeyFile, Run: m.space.runPreview},
+		Backup: ui.Backup{Targets: c.Backup.Targets, KeyFile: c.Backup.KeyFile, Socket: c.Listen.Local, Run: m.space.readBackup},
 		// Sign-in links are created on the local socket.
 		Identify: func(user uint32) string { return m.ports.local[0].Identify(user) },
 		Hosts:    c.HTTP.HostWhitelist, AllowEdit: c.Listen.AllowUIEdit, Logger: m.logger,
@@ -63,11 +64,11 @@ func (m *memberRole) sample() ui.Sample {
 	return s
 }
 
-// runPreview runs a restore preview in a child process, which builds a database next to the
-// member's. It fails instead of waiting if a backup verification is running, because that can take
-// hours.
-func (s *spaceMonitor) runPreview(ctx context.Context, args ...string) ([]byte, error) {
-	output, err := s.children.tryRun(ctx, "preview", args...)
+// readBackup runs a command that reads the backup for the web UI in a child process, which builds a
+// database next to the member's. It fails instead of waiting if a backup verification is running,
+// because that can take hours.
+func (s *spaceMonitor) readBackup(ctx context.Context, input io.Reader, args ...string) ([]byte, error) {
+	output, err := s.children.tryRun(ctx, "preview", input, args...)
 	if errors.Is(err, errChildBusy) || errors.Is(err, errNoMemory) || errors.Is(err, errNoSpace) {
 		return nil, fmt.Errorf("%w; try again later, or run this command on another host", err)
 	}

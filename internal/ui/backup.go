@@ -2,41 +2,41 @@ package ui
 
 import (
 	"context"
-	"encoding/json"
-	"errors"
-	"net"
-	"net/http"
-	"os"
-	"path/filepath"
+	"io"
 	"slices"
-	"sync"
 	"time"
 
 	"kvd/internal/api"
-	"kvd/internal/base/shell"
 	"kvd/internal/client/browse"
 	"kvd/internal/doctor"
 )
 
-const (
-	previewTimeout  = 30 * time.Minute
-	previewPrefixes = 200 // maximum number of prefixes shown
-)
+// backupTimeout limits a child process that reads the backup.
+const backupTimeout = 30 * time.Minute
 
 // backupResponse is the state of one backup, as reported by the leader.
 type backupResponse struct {
 	Target   string          `json:"target"`
 	State    string          `json:"state"`
 	Severity doctor.Severity `json:"severity"`
-	Last     time.Time       `json:"last,omitzero"`
-	Proven   time.Time       `json:"proven,omitzero"`
+	// A restore accepts both times. Each is zero if it is unknown.
+	Newest time.Time `json:"newest,omitzero"`
+	Proven time.Time `json:"proven,omitzero"`
 }
 
+// backupsOf returns the state of each backup, or nil if that is unknown.
 func backupsOf(c *doctor.Cluster) []backupResponse {
+	if !c.BackupsKnown() {
+		return nil
+	}
 	all := []backupResponse{}
 	for _, b := range c.Backups() {
 		severity, state := b.Describe(c.At)
-		all = append(all, backupResponse{browse.EscapeLines(b.Target), browse.EscapeLines(state), severity, b.Last, b.Verified})
+		verified := b.Verified
+		if !b.Newest.IsZero() && verified.After(b.Newest) { // An idle cluster has been verified since its last upload.
+			verified = b.Newest
+		}
+		all = append(all, backupResponse{browse.EscapeLines(b.Target), browse.EscapeLines(state), severity, b.Newest, verified})
 	}
 	return all
 }
@@ -46,9 +46,10 @@ func backupsOf(c *doctor.Cluster) []backupResponse {
 type Backup struct {
 	Targets []string
 	KeyFile string
+	Socket  string // path of the local socket, for the commands that the web UI offers; empty if there is none
 	// Run runs kvd with the given arguments in a child process and returns its output. The error
-	// includes the child's error messages.
-	Run func(ctx context.Context, args ...string) ([]byte, error)
+	// includes the child's error messages. input may be nil.
+	Run func(ctx context.Context, input io.Reader, args ...string) ([]byte, error)
 }
 
 // showTargets returns the targets that can be previewed.
@@ -59,101 +60,29 @@ func (s *Server) showTargets(_ context.Context, v api.UIUser, _ struct{}) ([]str
 	return append([]string{}, s.d.Backup.Targets...), nil
 }
 
-type previewRequest struct {
-	Target string
-	At     string // the value for "kvd restore --at"; empty for the latest point
+// keyFlags returns the flags that a command needs to decrypt the backup.
+func (b Backup) keyFlags() []string {
+	if b.KeyFile == "" {
+		return nil
+	}
+	return []string{"--backup-key-file=" + b.KeyFile}
 }
 
-// previewResponse is the output of "kvd restore --preview", plus the commands that restore that
-// point in time.
-type previewResponse struct {
-	Oldest   time.Time       `json:"oldest"`
-	Newest   time.Time       `json:"newest"`
-	Moment   string          `json:"moment"`
-	Revision int64           `json:"revision"`
-	Compared bool            `json:"compared"` // compared with the current keys, which requires a leader
-	Total    prefixSummary   `json:"total"`
-	Prefixes []prefixSummary `json:"prefixes"` // prefixes with differences come first
-	Omitted  int             `json:"omitted"`  // number of prefixes not listed
-	Restore  string          `json:"restore"`
-	PutBack  string          `json:"putBack"`
-}
-
-type prefixSummary struct {
-	Prefix  string `json:"prefix"`
-	Keys    int64  `json:"keys"`
-	Size    int64  `json:"size"`
-	Added   int64  `json:"added"`
-	Changed int64  `json:"changed"`
-	Gone    int64  `json:"gone"`
-}
-
-func (s prefixSummary) differences() int64 { return s.Added + s.Changed + s.Gone }
-
-func (s *Server) showPreview(ctx context.Context, v api.UIUser, q previewRequest) (resp previewResponse, err error) {
+// beginBackupJob is like beginJob for a job that reads one of this member's targets. It returns the
+// job's context.
+func (s *Server) beginBackupJob(ctx context.Context, v api.UIUser, target string) (_ context.Context, done func(), err error) {
 	// The backup can be newer than this member's data, and authentication may have been enabled since.
 	if !s.d.API.CaughtUp() && !s.d.View().Users.WouldAdmin(v.Name()) {
-		return resp, errNotCaughtUp
+		return nil, nil, errNotCaughtUp
 	}
-	done, err := s.beginJob(v)
+	release, err := s.beginJob(v)
 	if err != nil {
-		return resp, err
+		return nil, nil, err
 	}
-	defer done()
-	if !slices.Contains(s.d.Backup.Targets, q.Target) {
-		return resp, errMalformed
+	if !slices.Contains(s.d.Backup.Targets, target) {
+		release()
+		return nil, nil, errMalformed
 	}
-	restore := []string{"restore", q.Target}
-	if file := s.d.Backup.KeyFile; file != "" {
-		restore = append(restore, "--backup-key-file="+file)
-	}
-	ctx, cancel := context.WithTimeout(ctx, previewTimeout)
-	defer cancel()
-	output, err := s.preview(ctx, v, append(restore, "--preview", "--write-out=json", "--at="+q.At))
-	if err == nil {
-		err = json.Unmarshal(output, &resp)
-	}
-	if err != nil {
-		return resp, &userError{
-			status:  http.StatusUnprocessableEntity,
-			Problem: "Preview failed: " + browse.EscapeLines(err.Error()),
-			Command: "kvd " + shell.Quote(append(restore, "--preview")...),
-		}
-	}
-	slices.SortStableFunc(resp.Prefixes, func(x, y prefixSummary) int {
-		return int(min(y.differences(), 1) - min(x.differences(), 1))
-	})
-	resp.Omitted = max(len(resp.Prefixes)-previewPrefixes, 0)
-	resp.Prefixes = resp.Prefixes[:len(resp.Prefixes)-resp.Omitted]
-	for i, summary := range resp.Prefixes {
-		resp.Prefixes[i].Prefix = browse.Escape(summary.Prefix)
-	}
-	command := "kvd " + shell.Quote(append(restore, "--at="+resp.Moment)...)
-	resp.Restore = command + " --data-dir=DIRECTORY"
-	resp.PutBack = command + " --prefix=PREFIX --into=URL"
-	return resp, nil
-}
-
-// preview runs the preview in a child process. The child reads the current keys as the UI user,
-// through a socket in a directory that only the member's Unix user can access.
-func (s *Server) preview(ctx context.Context, v api.UIUser, args []string) (_ []byte, err error) {
-	if self, _ := s.d.View().Members.Member(s.d.ID); self.Learner || !s.d.HasLeader() {
-		return s.d.Backup.Run(ctx, args...)
-	}
-	dir, err := os.MkdirTemp("", "kvd-preview-")
-	if err != nil {
-		return nil, err
-	}
-	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-	socket := filepath.Join(dir, "socket")
-	l, err := new(net.ListenConfig).Listen(ctx, "unix", socket)
-	if err != nil {
-		return nil, err
-	}
-	var serving sync.WaitGroup
-	defer serving.Wait()
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	serving.Go(func() { v.Serve(ctx, l) }) //nolint:errcheck // the child process reports the connection error
-	return s.d.Backup.Run(ctx, append(args, "--endpoints=unix://"+socket)...)
+	ctx, cancel := context.WithTimeout(ctx, backupTimeout)
+	return ctx, func() { cancel(); release() }, nil
 }

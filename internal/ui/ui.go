@@ -111,6 +111,7 @@ func (s *Server) handler(p port) http.Handler {
 	mux.Handle("POST /api/findings", view(p, s.showFindings))
 	mux.Handle("POST /api/targets", view(p, s.showTargets))
 	mux.Handle("POST /api/preview", view(p, s.showPreview))
+	mux.Handle("POST /api/authors", view(p, s.showAuthors))
 	mux.Handle("POST /api/curves", view(p, s.showCharts))
 	mux.Handle("POST /api/usage", view(p, showUsage))
 	mux.Handle("POST /api/keys", view(p, reads(s.reading, s.listKeys)))

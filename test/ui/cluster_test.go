@@ -5,8 +5,10 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -54,6 +56,8 @@ func TestUIFollowsAClusterThatLosesQuorum(t *testing.T) {
 		return strings.Contains(b.text("#compared"), "ok data: 3 members have identical data")
 	})
 	b.checkAccessible("cluster")
+	b.checkBusy("Compare the members' data")
+	b.sees("#compared", "data: ")
 
 	members[2].Kill()
 	b.says(m, "DEGRADED", root)
@@ -170,46 +174,43 @@ func TestEtcdMembersAndLearnersAreLabeled(t *testing.T) {
 	b.sees("#keys", "There are no keys.")
 }
 
-func TestPreviewShowsWhatARestoreWouldChange(t *testing.T) {
+func TestUsersDoNotWaitForEachOtherAndATimeoutIsNotAStop(t *testing.T) {
+	testkit.Slow(t)
 	t.Parallel()
 	b := newTab(t)
-	m := start(t, "--backup=file://"+t.TempDir())
+	c, members := startThree(t, func(*member, *oracle.Options) {})
+	m := members[0]
 	m.enableUsers()
-	for _, key := range []string{"/app/x/changed", "/app/x/gone", "/app/x/too", "/<i>/y/kept"} {
-		m.kvctl("put", key, "1")
+	users := make([]caller, 5)
+	for i := range users {
+		m.kvctl(fmt.Sprintf("user add user%d:secret", i))
+		users[i] = m.caller().signedIn(fmt.Sprintf(`{"user":"user%d","password":"secret"}`, i))
 	}
 	b.open(m.link())
-	b.press("Backup")
-	currentBeyond := func(at time.Time) (current time.Time) {
-		b.await("a backup beyond "+at.String(), func() bool {
-			_, rest, _ := strings.Cut(b.text("#backups"), "Backed up to ")
-			current, _ = time.ParseInLocation(time.DateTime, rest[:min(len(rest), len(time.DateTime))], time.Local)
-			return current.After(at)
+	b.sees("#health", "healthy")
+	c.Pause(1)
+	c.Pause(2)
+	b.seesInWindow("#health", "NO QUORUM")
+
+	took := make([]time.Duration, len(users))
+	var asking sync.WaitGroup
+	began := time.Now()
+	for i, user := range users {
+		asking.Go(func() {
+			user.gets("cluster", `{}`, 200, "NO QUORUM")
+			took[i] = time.Since(began)
 		})
-		return current
 	}
-	moment := currentBeyond(time.Now()).Add(time.Second) // the page has whole seconds
-	currentBeyond(moment)
-	b.sees("#backups .well", "up to date, last verified")
-	b.sees("#backups", "Verified up to 2")
-	for _, line := range []string{"put /app/x/changed 2", "del /app/x/gone", "del /app/x/too", "put /new 1"} {
-		m.kvctl(line)
+	asking.Wait()
+	// Each survey waits for the same timeouts. In a queue, the last would take five times as long as the first.
+	if slices.Max(took) > 2*slices.Min(took) {
+		t.Errorf("the surveys took %v", took)
 	}
-	choose := func(at time.Time) {
-		b.eval(`document.querySelector('[type=datetime-local]').value = %s`, at.Format("2006-01-02T15:04:05"))
-		b.press("Preview")
-	}
-	choose(moment.AddDate(-1, 0, 0))
-	b.sees("#preview", "Preview failed: ", "kvd restore file://")
-	b.await("a preview of the moment", func() bool { // the backup reaches it once it has something later
-		choose(moment)
-		b.await("an answer", func() bool { return !strings.HasPrefix(b.text("#preview"), "Restoring") })
-		return !strings.HasPrefix(b.text("#preview"), "Preview failed")
-	})
-	b.sees("#preview", "the database had 4 keys", "recreates 2 keys, reverts 1 and removes 1", "/<i>/", "--into=URL", "--data-dir=DIRECTORY")
-	b.checkAccessible("backup")
-	if _, err := os.Stat(m.DataDir + "/member/kvd/preview"); !os.IsNotExist(err) {
-		t.Errorf("what the preview has built: %v", err)
+
+	b.eval(`AbortSignal.timeout = AbortSignal.timeout.bind(AbortSignal, 100)`) // the surveys now take longer than the browser waits
+	b.seesInWindow("#health", "The member has not responded within 30 seconds. It may be busy or unreachable.")
+	for _, m := range members {
+		m.Kill()
 	}
 }
 

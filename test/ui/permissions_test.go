@@ -52,7 +52,7 @@ func TestUserSeesOnlyPermittedKeys(t *testing.T) {
 
 var views = append([]string{
 	"visitor", "cluster", "findings", "curves", "targets", "preview", "keys", "key", "value", "past", "changes", "lease", "usage",
-	"search", "leases", "locks", "access",
+	"search", "leases", "locks", "access", "authors",
 }, editViews...)
 
 func TestPermissionsAreCheckedOnEveryRequest(t *testing.T) {
@@ -72,7 +72,7 @@ func TestPermissionsAreCheckedOnEveryRequest(t *testing.T) {
 
 	alice := anybody.signedIn(`{"user":"alice","password":"alicesecret"}`)
 	alice.gets("key", `{"key":"/app/a"}`, 200, "hush")
-	for _, view := range []string{"keys", "key", "value", "past", "changes", "targets", "preview", "usage"} {
+	for _, view := range []string{"keys", "key", "value", "past", "changes", "targets", "preview", "authors", "usage"} {
 		alice.gets(view, `{"key":"/inbox","prefix":"/inbox"}`, 403, "an administrator can grant")
 	}
 	alice.gets("findings", `{"hashes":true}`, 403, "the root role")

@@ -158,9 +158,7 @@ func TestAnOpenTabFollowsChangesAndKeepsItsSession(t *testing.T) {
 	b.sees("#value code", `kvctl get '/it'\''s missing' --backup file://`)
 	b.press("Backup")
 	b.await("a preview that fails for its time", func() bool {
-		b.await("the form", func() bool { return b.eval(`document.querySelector('[type=datetime-local]') !== null`) == "true" })
-		b.eval(`document.querySelector('[type=datetime-local]').value = '2020-01-02T03:04:05'`)
-		b.press("Preview")
+		b.enter("[name=at]", "2020-01-02 03:04:05\r")
 		b.sees("#preview", "Preview failed")
 		return strings.Contains(b.text("#preview p"), "UTC+05:30")
 	})
@@ -207,6 +205,9 @@ func TestOtherUsersSeeOnlyTheirOwnLeasesLocksAndRoles(t *testing.T) {
 	}
 }
 
+// surveyTTL is how long a member serves a survey from its cache, without querying the other members.
+const surveyTTL = 2 * time.Second
+
 func TestPollingAddsNothingToTheRaftLog(t *testing.T) {
 	t.Parallel()
 	_, members := startThree(t, func(*member, *oracle.Options) {})
@@ -218,9 +219,9 @@ func TestPollingAddsNothingToTheRaftLog(t *testing.T) {
 	}
 	maintenance := pb.NewMaintenanceClient(m.dialSocket())
 	index := func() uint64 { return testkit.Value(maintenance.Status(t.Context(), &pb.StatusRequest{}))(t).RaftIndex }
-	// The first round issues tokens, and an election can add entries to any round. The users alternate,
-	// so no survey is served from the cache.
+	// The first round issues tokens, and an election can add entries to any round.
 	testkit.Eventually(t, "a round of polling without a log entry", func() bool {
+		time.Sleep(surveyTTL)
 		before, healthy := index(), true
 		for _, user := range users {
 			_, response := user.post("cluster", `{}`)
@@ -249,8 +250,8 @@ func TestPollingAddsNothingToTheAuditLog(t *testing.T) {
 		}
 		return n
 	}
-	// The users alternate, so no survey is served from the cache.
 	testkit.Eventually(t, "a round of polling without an audit record", func() bool {
+		time.Sleep(surveyTTL)
 		before := records("code")
 		for _, user := range users {
 			for _, view := range []string{"cluster", "findings", "curves", "keys", "key", "changes", "leases", "locks", "access", "usage"} {

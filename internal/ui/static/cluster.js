@@ -1,7 +1,8 @@
 // The cluster: a box for each member, the doctor's findings, and the curves.
+import { action } from './action.js';
 import { curves } from './curves.js';
 import { bytes, command, count, duration, facts, faint, fill, h, moment, plural, refill, refused, zone } from './dom.js';
-import { post, show } from './member.js';
+import { post } from './member.js';
 import { badge, mono, title } from './parts.js';
 
 export function clusterView(place, { visitor, watch, signal }) {
@@ -70,14 +71,12 @@ function findings(visitor, signal) {
     refill(passed, fine.map(f => finding(f)));
     refill(summary, others.length ? '' : 'No action needed: ', `${plural(fine.length, 'check')} passed`);
   };
-  const compare = () => {
+  const compare = action("Compare the members' data", signal, async () => {
     fill(compared, faint('Hashing the data on every member…'));
-    show(compared, signal, async () => {
-      const all = await post('findings', { hashes: true }, signal, true);
-      return fill(list(), all.filter(f => f.check === 'data' || f.check === 'compaction').map(f => finding(f)));
-    });
-  };
-  if (visitor.admin) details.append(h('p', null, h('button', { onclick: compare }, "Compare the members' data")), compared);
+    const all = await post('findings', { hashes: true }, signal, true).finally(() => fill(compared));
+    fill(compared, fill(list(), all.filter(f => f.check === 'data' || f.check === 'compaction').map(f => finding(f)))).scrollIntoView({ block: 'nearest' });
+  });
+  if (visitor.admin) details.append(h('p', null, compare.button), compare.status, compared);
   return [h('div', { id: 'findings' }, open, details), update];
 }
 

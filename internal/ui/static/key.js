@@ -1,5 +1,6 @@
 // One key: its value, its lease, its past, and two of its versions side by side.
 import { placeLink } from './address.js';
+import { authors } from './authors.js';
 import { codeBlock } from './code.js';
 import { sideBySide } from './diff.js';
 import { bytes, count, duration, facts, faint, fill, fillKeepingFocus, h, link, moment, refused, row, table } from './dom.js';
@@ -11,7 +12,7 @@ import { valueButtons } from './value.js';
 const formatNames = { json: 'JSON', yaml: 'YAML', text: 'Text', hex: 'Hex' };
 const cutNote = () => faint('The value is truncated. Download it to see all of it.');
 
-export function keyView(place, { go, signal }) {
+export function keyView(place, { go, visitor, signal }) {
   const { key, revision = '0', separator = '/' } = place;
   const [value, comparison] = [h('div', { id: 'value' }), h('div', { id: 'comparison' })];
   let format; // that the visitor has chosen
@@ -94,6 +95,7 @@ export function keyView(place, { go, signal }) {
   return [
     breadcrumbs(key, separator, go),
     title(h('h1', null, keyName(key)), actions), outcomeBanner(place, { go }), news, value, past,
+    visitor.admin && authors(key, signal),
   ];
 }
 
