@@ -81,22 +81,25 @@ func (m *backedUp) awaitUpload() string {
 	return end.Moment
 }
 
-// checkBusy double-clicks a button while the responses to the tab are held back. It checks that the
-// button is disabled meanwhile, and that the double click sends one request.
+// checkBusy clicks a button twice before any response can arrive. It checks that the button is disabled
+// meanwhile, and that the clicks send one request.
 func (b *tab) checkBusy(text string) {
 	b.t.Helper()
-	b.eval(`(original => {
-		const held = new Promise(resolve => { window.release = () => { window.fetch = original; resolve(); }; });
-		window.jobs = 0;
-		window.fetch = (url, options) => {
-			if (/"(target|hashes)":/.test(options.body)) window.jobs++;
-			return held.then(() => original(url, options));
-		};
-	})(window.fetch)`)
-	b.doubleClick(text, func() {})
-	got := b.eval(`[jobs, [...document.querySelectorAll('button')].find(e => e.textContent === %s).disabled]`, text)
-	if b.eval(`release()`); got != "1,true" {
-		b.t.Errorf("requests after a double click on %s, and whether it is disabled: %s", text, got)
+	got := ""
+	b.await("a button "+text, func() bool {
+		got = b.eval(`((button, original) => {
+			if (!button) return '';
+			let requests = 0;
+			window.fetch = (...request) => (requests++, original(...request));
+			button.click();
+			button.click();
+			window.fetch = original;
+			return [requests, button.disabled];
+		})([...document.querySelectorAll('button')].find(e => e.textContent === %s && !e.disabled), window.fetch)`, text)
+		return got != ""
+	})
+	if got != "1,true" {
+		b.t.Errorf("requests after two clicks on %s, and whether it is disabled: %s", text, got)
 	}
 }
 
@@ -198,7 +201,10 @@ func TestPreviewAcceptsTheTimesOnItsScreen(t *testing.T) {
 	t.Parallel()
 	b := newTab(t)
 	target := "file://" + t.TempDir()
-	m := start(t, "--backup="+target)
+	m := start(t)
+	m.put("key", "value") // before the backup begins, so that all of its times have this revision
+	m.Stop()
+	m.Member = oracle.Start(t, oracle.Kvd(t), oracle.Options{DataDir: m.DataDir, PeerURL: m.PeerURL, Args: m.args("--backup=" + target)})
 	_, err := chromedp.Call(b.ctx, emulation.SetTimezoneOverride, emulation.SetTimezoneOverrideParams{TimezoneID: "Asia/Kolkata"})
 	b.must(err)
 	b.open(m.link())
@@ -217,7 +223,7 @@ func TestPreviewAcceptsTheTimesOnItsScreen(t *testing.T) {
 		t.Fatalf("want the times of the backup, of the verification, and of both ends of the coverage: %s", b.text("main"))
 	}
 	for _, at := range append(shown, strings.TrimSuffix(shown[0], " UTC+05:30")) {
-		if b.preview(at, ""); !strings.HasPrefix(b.text("#preview"), "At revision 1") {
+		if b.preview(at, ""); !strings.HasPrefix(b.text("#preview"), "At revision 2") {
 			t.Errorf("%s: %s", at, b.text("#preview"))
 		}
 	}

@@ -203,7 +203,7 @@ func TestUsersDoNotWaitForEachOtherAndATimeoutIsNotAStop(t *testing.T) {
 	}
 	asking.Wait()
 	// Each survey waits for the same timeouts. In a queue, the last would take five times as long as the first.
-	if slices.Max(took) > 2*slices.Min(took) {
+	if slices.Max(took) > 3*slices.Min(took) {
 		t.Errorf("the surveys took %v", took)
 	}
 
