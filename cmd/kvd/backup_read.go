@@ -16,6 +16,7 @@ import (
 	"kvd/internal/backup/keyhistory"
 	"kvd/internal/backup/restore"
 	"kvd/internal/base/bounded"
+	"kvd/internal/daemon"
 )
 
 // backupReader is the work of a hidden command that reads a backup for kvctl or the web UI.
@@ -40,6 +41,8 @@ func newBackupReaderCommand(t *tool, name, short string, read backupReader) *cob
 			}
 			ctx, stop := cli.InterruptContext()
 			defer stop()
+			stopGuard := daemon.GuardChild(t.errs)
+			defer stopGuard()
 			h, err := point.list(ctx, args[0])
 			if err != nil {
 				return err
