@@ -265,7 +265,7 @@ func TestAdministratorsSeeWhoChangedAKeyOnRequest(t *testing.T) {
 	m.kvctl("del", key)
 	lease := m.grant()
 	m.kvctl("put --lease", lease, key, "leased")
-	m.kvctl("lease revoke", lease)
+	oracle.Kvctl(t).MustRun(t, "--endpoints="+m.ClientURL, "--user="+markup+":secret", "lease", "revoke", lease)
 	m.kvctl("put other 1")
 	m.kvctl("compaction 7")
 	m.awaitUpload()
@@ -283,12 +283,27 @@ func TestAdministratorsSeeWhoChangedAKeyOnRequest(t *testing.T) {
 	b.seesInWindow("#authors", "unknown: authentication was disabled")
 	got := regexp.MustCompile(`\d{4}-\d\d-\d\d \d\d:\d\d:\d\d UTC\S*`).ReplaceAllString(b.text("#authors tbody"), "TIME")
 	got = strings.ReplaceAll(got, "between TIME and TIME", "TIME") // if the member was stalled
-	want := "6 TIME root deleted: its lease was revoked 5 TIME root created 4 TIME root deleted by a request " +
+	want := "6 TIME " + markup + " deleted: its lease was revoked 5 TIME root created 4 TIME root deleted by a request " +
 		"3 TIME " + markup + " changed 2 TIME unknown: authentication was disabled created"
 	if got != want {
 		t.Errorf("got  %s\nwant %s", got, want)
 	}
 	b.checkAccessible("authors")
+
+	// This backup has neither a gap nor a recovery, so they are added to the member's response.
+	b.eval(`(json => { Response.prototype.json = async function () {
+		const response = await json.call(this);
+		if (response.command && response.changes?.length) {
+			const { time } = response.changes[0];
+			response.changes.unshift({ change: 'gap', since: time, time, absent: true },
+				{ change: 'deleted', cause: 'lease-ended', user_unknown: 'lease-ended', revision: '9', status: 'discarded', time, time_is_bound: true });
+		}
+		return response;
+	}; })(Response.prototype.json)`)
+	b.press("Show times and users")
+	b.sees("#authors", "gap in the backup Changes in this period may be missing. The key was deleted in it. 9 before 2",
+		"unknown deleted: its lease expired or was revoked discarded by a recovery or restore")
+	b.picture("authors-gap")
 
 	b.openKey("/app/never")
 	b.press("Show times and users")

@@ -36,7 +36,7 @@ const unknownUsers = {
 };
 
 /** @type {Record<string, string>} */
-const statuses = { discarded: 'undone by a recovery', unconfirmed: 'may have been undone by a recovery' };
+const statuses = { discarded: 'discarded by a recovery or restore', unconfirmed: 'possibly discarded' };
 
 /**
  * Returns the section of a key's page for administrators. It stays empty if the member has no backup.
