@@ -91,4 +91,4 @@ function cells(c) {
 }
 
 /** @param {Change} c */
-const period = c => c.since ? `between ${moment(c.since)} and ${moment(c.time)}` : `before ${moment(c.time)}`;
+const period = c => c.since ? [`between ${moment(c.since)}`, h('br'), `and ${moment(c.time)}`] : `before ${moment(c.time)}`;
