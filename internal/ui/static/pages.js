@@ -1,4 +1,4 @@
-// A long table that is shown one page at a time. The browser has all of its rows.
+// A table whose rows the browser shows one page at a time.
 import { count, fill, h, table } from './dom.js';
 import { button, listing } from './parts.js';
 
