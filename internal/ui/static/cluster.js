@@ -1,7 +1,8 @@
 // The cluster: a box for each member, the doctor's findings, and the curves.
+import { action } from './action.js';
 import { curves } from './curves.js';
 import { bytes, command, count, duration, facts, faint, fill, h, moment, plural, refill, refused, zone } from './dom.js';
-import { post, show } from './member.js';
+import { post } from './member.js';
 import { badge, mono, title } from './parts.js';
 
 export function clusterView(place, { visitor, watch, signal }) {
@@ -24,8 +25,9 @@ export function clusterView(place, { visitor, watch, signal }) {
 function box(m) {
   const wrong = text => text && h('span', { class: m.canWrite ? 'warn' : 'wrong' }, text);
   const well = m.canWrite && m.role !== 'leaderless';
-  return h('li', { class: m.up ? 'box' : 'box down' },
-    h('h3', null, h('span', null, m.name), ' ', badge(!well ? 'wrong' : m.role === 'leader' ? 'well' : 'faint', m.role)),
+  const tone = m.role === 'unknown' ? 'warn' : !well ? 'wrong' : m.role === 'leader' ? 'well' : 'faint';
+  return h('li', { class: m.role === 'down' ? 'box down' : 'box' },
+    h('h3', null, h('span', null, m.name), ' ', badge(tone, m.role)),
     facts(
       ['version', /^\d/.test(m.program) ? `unknown (etcd API ${m.program})` : m.program], // without metrics, only the API version is known
       ['lag', m.up && (m.lag === undefined ? 'unknown' : m.lag ? plural(m.lag, 'entry', 'entries') : 'none')],
@@ -69,14 +71,12 @@ function findings(visitor, signal) {
     refill(passed, fine.map(f => finding(f)));
     refill(summary, others.length ? '' : 'No action needed: ', `${plural(fine.length, 'check')} passed`);
   };
-  const compare = () => {
+  const compare = action("Compare the members' data", signal, async () => {
     fill(compared, faint('Hashing the data on every member…'));
-    show(compared, signal, async () => {
-      const all = await post('findings', { hashes: true }, signal, true);
-      return fill(list(), all.filter(f => f.check === 'data' || f.check === 'compaction').map(f => finding(f)));
-    });
-  };
-  if (visitor.admin) details.append(h('p', null, h('button', { onclick: compare }, "Compare the members' data")), compared);
+    const all = await post('findings', { hashes: true }, signal, true).finally(() => fill(compared));
+    fill(compared, fill(list(), all.filter(f => f.check === 'data' || f.check === 'compaction').map(f => finding(f)))).scrollIntoView({ block: 'nearest' });
+  });
+  if (visitor.admin) details.append(h('p', null, compare.button), compare.status, compared);
   return [h('div', { id: 'findings' }, open, details), update];
 }
 

@@ -1,6 +1,7 @@
 // One key: its value, its lease, its past, and two of its versions side by side.
 import { action } from './action.js';
 import { placeLink } from './address.js';
+import { authors } from './authors.js';
 import { codeBlock } from './code.js';
 import { sideBySide } from './diff.js';
 import { bytes, count, duration, facts, faint, fill, fillKeepingFocus, h, link, moment, refused, row, table } from './dom.js';
@@ -97,6 +98,7 @@ export function keyView(place, context) {
   return [
     breadcrumbs(key, separator, go),
     title(h('h1', null, keyName(key)), actions), outcomes(place, context), news, value, past,
+    context.visitor.admin && authors(key, signal),
   ];
 }
 
