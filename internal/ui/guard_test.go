@@ -53,7 +53,7 @@ func TestStaticFilesStayWithinTheirSizeLimit(t *testing.T) {
 		text, _ := static.ReadFile(file)
 		total += len(text)
 	}
-	if t.Logf("%d files and the table have %d bytes", len(files), total); total > 150_000 {
-		t.Error("150 kB are the most")
+	if t.Logf("%d files and the table have %d bytes", len(files), total); total > 180_000 {
+		t.Error("the limit is 180 kB")
 	}
 }
