@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"io"
-	"slices"
 
 	"github.com/spf13/cobra"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -22,34 +21,34 @@ type backupOptions struct {
 
 func (o *backupOptions) bind(cmd *cobra.Command) {
 	fs := cmd.Flags()
-	fs.StringVar(&o.target, "backup", "",
+	fs.Var(cli.NonEmpty(&o.target), "backup",
 		"read from this continuous backup instead of a cluster, such as s3://BUCKET/PREFIX; requires the kvd binary")
-	fs.StringVar(&o.at, "at", "",
+	fs.Var(cli.NonEmpty(&o.at), "at",
 		"with --backup: revision or point in time, such as 2026-12-18T14:03:00Z or '2h ago' (default: the latest)")
 	fs.StringVar(&o.keyFile, "backup-key-file", "", "with --backup: key file for an encrypted backup")
 	fs.StringVar(&o.generation, "generation", "", "with --backup: generation to read, if two clusters have written to the backup")
 }
 
-// wanted reports whether the command has any of the flags. One that is empty counts too, because
-// an unset shell variable must not make the command read the cluster instead.
-func (o *backupOptions) wanted(cmd *cobra.Command) bool {
-	return slices.ContainsFunc([]string{"backup", "at", "backup-key-file", "generation"}, cmd.Flags().Changed)
-}
+func (o *backupOptions) wanted() bool { return *o != backupOptions{} }
 
 // runBackupReader runs "kvd backup NAME", because kvctl does not contain the code that replays a
 // backup. It calls consume with kvd's output, and ends kvd when consume returns. If kvd exits first,
 // consume's context is canceled, and an error of kvd replaces that of consume.
 func (p *program) runBackupReader(name string, o *backupOptions, in io.Reader, consume func(context.Context, io.Reader) error) error {
 	if o.target == "" {
-		return cli.Failf(cli.ExitBadArgs, "--backup is empty or missing; --at, --generation and --backup-key-file require --backup. "+
-			"To read an earlier revision from the cluster, use --rev")
+		return cli.Failf(cli.ExitBadArgs, "--at, --generation and --backup-key-file require --backup; "+
+			"to read an earlier revision from the cluster, use --rev")
 	}
 	interrupted, stop := hangUpContext()
 	defer stop()
 	context.AfterFunc(interrupted, stop) // A second signal ends the process, even if its output is blocked.
 	ctx, cancel := context.WithCancel(interrupted)
 	defer cancel()
-	args := []string{"backup", name, "--at=" + o.at, "--backup-key-file=" + o.keyFile, "--generation=" + o.generation, "--", o.target}
+	args := []string{"backup", name, "--backup-key-file=" + o.keyFile, "--generation=" + o.generation}
+	if o.at != "" {
+		args = append(args, "--at="+o.at)
+	}
+	args = append(args, "--", o.target)
 	output, to := io.Pipe()
 	failed := make(chan error, 1)
 	go func() {
@@ -116,7 +115,7 @@ func runGetFromBackup(p *program, cmd *cobra.Command, o *getOptions, key string,
 
 // readKeys is like scanKeys, but reads from the backup if the command's flags select one.
 func (p *program) readKeys(cmd *cobra.Command, from *backupOptions, usage string, do keyWork) error {
-	if !from.wanted(cmd) {
+	if !from.wanted() {
 		return p.scanKeys(cmd, usage, do, lineView{})
 	}
 	if _, err := p.prepareForData(cmd, lineView{}); err != nil {

@@ -248,7 +248,7 @@ deletion, and reaches back as far as the backup does. It ends at --at.`,
 	from.bind(cmd)
 	diff := cmd.Flags().Bool("diff", false, "show how each version differs from the previous one")
 	return p.keyCommand(cmd, 1, func(args []string) error {
-		if from.wanted(cmd) {
+		if from.wanted() {
 			return runHistoryFromBackup(p, cmd, &from, args[0], *diff)
 		}
 		return p.withKeys(cmd, func(ctx context.Context, c keys.Cluster) error {

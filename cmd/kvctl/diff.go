@@ -58,7 +58,7 @@ equal, unless one could be a missing file. To rule that out, write PREFIX/ or pr
 	o.backup.bind(cmd)
 	differs := false
 	p.keyCommand(cmd, 1, func(args []string) error {
-		if len(args) == 1 && !o.backup.wanted(cmd) {
+		if len(args) == 1 && !o.backup.wanted() {
 			return missingArgument(cmd)
 		}
 		if len(args) == 1 {
@@ -125,7 +125,7 @@ func runDiff(p *program, cmd *cobra.Command, args []string, o *diffOptions, visi
 			side.Prefix = side.File.Prefix
 		}
 	}
-	if o.backup.wanted(cmd) {
+	if o.backup.wanted() {
 		return diffWithBackup(s, o, visit)
 	}
 	return s.withKeys(func(ctx context.Context, c keys.Cluster) error {

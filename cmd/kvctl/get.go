@@ -198,7 +198,7 @@ func runGet(p *program, cmd *cobra.Command, args []string, o *getOptions) error 
 	if o.raw && (o.decode || o.prefix || o.fromKey || o.keysOnly || len(args) > 1) {
 		return cli.Failf(cli.ExitBadArgs, "--raw writes one value, so it cannot be used with a range, --keys-only or --decode")
 	}
-	if o.backup.wanted(cmd) {
+	if o.backup.wanted() {
 		return runGetFromBackup(p, cmd, o, key, opts)
 	}
 	prepare := p.prepare

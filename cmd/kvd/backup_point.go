@@ -34,10 +34,10 @@ type pointInTimeFlags struct {
 }
 
 func (f *pointInTimeFlags) add(flags *pflag.FlagSet) {
-	flags.StringVar(&f.at, "at", "",
+	flags.Var(cli.NonEmpty(&f.at), "at",
 		"Point in time, such as 2026-12-18T14:03:00Z, '2h ago' or the value that an earlier run printed (default: the newest)")
 	flags.Int64Var(&f.revision, "revision", 0, "Use the point in time just after this revision was written")
-	flags.StringVar(&f.before, "before", "", "Use the point in time just before an event: 'deleted KEY' or "+
+	flags.Var(cli.NonEmpty(&f.before), "before", "Use the point in time just before an event: 'deleted KEY' or "+
 		"'changed KEY'. A KEY that ends in / or * is a prefix. The search goes back from --at, or from the newest state")
 	flags.StringVar(&f.generation, "generation", "", "Backup generation to read if two clusters have written to the backup")
 	flags.StringVar(&f.keyFile, "backup-key-file", "", "Key file of an encrypted backup")

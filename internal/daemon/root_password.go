@@ -143,10 +143,10 @@ func (m *memberRole) enableAuth(ctx context.Context, hash []byte) error {
 	}
 }
 
-// awaitPublishedQuorum delays the first start of a member until a quorum of the voters has published itself.
-// Those voters are running, because they have committed this member's publication.
+// awaitPublishedQuorum waits until a quorum of the voters has published itself, unless the cluster has already been
+// written to. Those voters are running, because they have committed this member's publication.
 func (m *memberRole) awaitPublishedQuorum(ctx context.Context) error {
-	if !m.opened.Bootstrapping {
+	if m.replica.View().Keys.Revision() > 1 {
 		return nil
 	}
 	for {

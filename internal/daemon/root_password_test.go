@@ -142,6 +142,16 @@ func TestInitialMemberWithoutTheOptionNeverServesAnonymousClients(t *testing.T) 
 	}
 }
 
+func TestInitialMemberWithoutTheOptionStillWaitsAfterARestart(t *testing.T) {
+	t.Parallel()
+	h := newThreeHosts(t)
+	h.run(t, 1, append(passwordFlags(t, "secret"), "--bcrypt-cost=13", "--election-timeout=500")...)
+	first := h.run(t, 0)
+	first.log.wait(t, "published local member to cluster through raft", 0)
+	testkit.Must(t, first.stop(t))
+	requireSecured(t, h.run(t, 0))
+}
+
 func TestLateInitialMemberSecuresAClusterThatNeverHadAuthentication(t *testing.T) {
 	t.Parallel()
 	t.Run("the others lack the option", func(t *testing.T) {

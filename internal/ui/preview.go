@@ -71,7 +71,11 @@ func (s *Server) showPreview(ctx context.Context, v api.UIUser, q previewRequest
 		return resp, errNULInPrefix
 	}
 	restore := append([]string{"restore", q.Target}, s.d.Backup.keyFlags()...)
-	output, err := s.preview(ctx, v, append(restore, "--preview", "--write-out=json", "--at="+q.At, "--prefix="+prefix))
+	args := slices.Concat(restore, []string{"--preview", "--write-out=json", "--prefix=" + prefix})
+	if q.At != "" {
+		args = append(args, "--at="+q.At)
+	}
+	output, err := s.preview(ctx, v, args)
 	if err == nil {
 		err = json.Unmarshal(output, &resp)
 	}

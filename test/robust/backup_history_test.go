@@ -261,6 +261,7 @@ func TestReadersOfABackupAgreeWithTheCluster(t *testing.T) {
 			t.Errorf("%s prints %.500q, want %.500q", command, got, want[i])
 		}
 	}
+	testkit.Contains(t, kvctl.MustRun(t, append(from, "get", "--prefix", "app/", "--limit=1", "--keys-only", "-w", "json")...), `"count":51`)
 	export, file := kvctl.MustRun(t, append(from, "export", "app/")...), filepath.Join(t.TempDir(), "export")
 	testkit.Contains(t, export, fmt.Sprintf(`"value":"old","lease":"%016x","ttl":6000}`, lease))
 	testkit.Must(t, os.WriteFile(file, []byte(export), 0o600))
@@ -276,7 +277,8 @@ func TestReadersOfABackupAgreeWithTheCluster(t *testing.T) {
 		{[]string{"diff", "file:" + file, "--backup", target}, "neither side"},
 		{[]string{"ls", "--backup", target, "--at", "1w ago"}, "does not cover that point in time"},
 		{[]string{"ls", "--backup", "file:///missing", "--at", "2 hrs"}, "'2h ago'"},
-		{[]string{"ls", "--backup=", live}, "--backup is empty"},
+		{[]string{"ls", "--backup=", live}, "the value is empty"},
+		{[]string{"diff", "app/", "--backup", target, "--at=", live}, "the value is empty"},
 		{[]string{"find", "app", "--backup", target, "--rev", "1000"}, "future revision"},
 		{[]string{"history", "none", "--backup", target}, "no version of the key"},
 	} {

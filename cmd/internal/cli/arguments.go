@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -103,4 +104,21 @@ func CheckPaths(cmd *cobra.Command, args []string, getenv func(string) string) (
 		}
 	}
 	return err
+}
+
+// NonEmpty returns the value of a string flag that rejects the empty string, so that an unset shell
+// variable does not select the flag's default.
+func NonEmpty(value *string) pflag.Value { return (*nonEmpty)(value) }
+
+type nonEmpty string
+
+func (v *nonEmpty) String() string { return string(*v) }
+func (*nonEmpty) Type() string     { return "string" }
+
+func (v *nonEmpty) Set(text string) error {
+	if text == "" {
+		return errors.New("the value is empty; check for an unset shell variable, or omit the flag")
+	}
+	*v = nonEmpty(text)
+	return nil
 }

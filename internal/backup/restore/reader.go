@@ -213,8 +213,16 @@ func ReadSnapshot(path string, revision int64, read func(*Database) error) error
 	return read(d)
 }
 
-// Range serves a range request as the cluster would have served it at that point in time.
-func (d *Database) Range(r *pb.RangeRequest) (_ *pb.RangeResponse, err error) {
+// Range serves a range request as the cluster would have served it at that point in time, except
+// that the count of a page does not include the remaining keys.
+func (d *Database) Range(r *pb.RangeRequest) (*pb.RangeResponse, error) {
+	if r.GetLimit() > 0 && r.GetSortOrder() == pb.RangeRequest_NONE && !r.GetCountOnly() {
+		return d.readRange(r, d.view.RangeUpToLimit)
+	}
+	return d.readRange(r, d.view.Range)
+}
+
+func (d *Database) readRange(r *pb.RangeRequest, read func(*pb.RangeRequest) (*state.RangeReply, error)) (_ *pb.RangeResponse, err error) {
 	defer store.Catch(&err)
 	if r.GetRevision() > d.Revision {
 		return nil, mvcc.ErrFuture
@@ -222,10 +230,6 @@ func (d *Database) Range(r *pb.RangeRequest) (_ *pb.RangeResponse, err error) {
 	if r.GetRevision() <= 0 {
 		r = proto.CloneOf(r)
 		r.Revision = d.Revision
-	}
-	read := d.view.Range
-	if r.GetLimit() > 0 && r.GetSortOrder() == pb.RangeRequest_NONE && !r.GetCountOnly() {
-		read = d.view.RangeUpToLimit
 	}
 	reply, err := read(r)
 	if err != nil {

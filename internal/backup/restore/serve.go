@@ -29,7 +29,7 @@ func (d *Database) serveRange(request []byte) (proto.Message, error) {
 	if err := proto.Unmarshal(request, r); err != nil {
 		return nil, err
 	}
-	response, err := d.Range(r)
+	response, err := d.readRange(r, d.view.Range)
 	switch {
 	case errors.Is(err, mvcc.ErrCompacted):
 		err = rpctypes.ErrGRPCCompacted
