@@ -165,6 +165,5 @@ func timeOf(seconds float64) time.Time {
 	if seconds <= 0 {
 		return time.Time{}
 	}
-	whole, part := math.Modf(seconds)
-	return time.Unix(int64(whole), int64(part*1e9)).UTC()
+	return time.UnixMilli(int64(math.Round(seconds * 1000))).UTC()
 }

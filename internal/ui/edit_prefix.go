@@ -3,6 +3,7 @@ package ui
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"net/http"
@@ -14,6 +15,7 @@ import (
 	"kvd/internal/api"
 	"kvd/internal/client/browse"
 	"kvd/internal/state/lease"
+	"kvd/internal/state/mvcc"
 )
 
 // Limits on deleting a prefix. They bound the work of checking every value, and of an undo.
@@ -129,6 +131,10 @@ func (s *Server) restorePrefix(ctx context.Context, v api.UIUser, q prefixReques
 	}
 	var old []*mvccpb.KeyValue
 	_, err = scanChangeable(ctx, v, q.Prefix, q.Revision-1, func(kv *mvccpb.KeyValue) { old = append(old, kv) })
+	if errors.Is(err, mvcc.ErrCompacted) {
+		return resp, &userError{status: http.StatusGone, Problem: "This deletion can no longer be undone, because the history has been " +
+			"compacted. If the cluster has a continuous backup, an administrator can preview this prefix in the Backup view."}
+	}
 	if err != nil || len(old) == 0 {
 		return resp, err
 	}

@@ -18,10 +18,11 @@ import (
 // userError is an error response for the UI user: a description of the problem, and a command that
 // helps.
 type userError struct {
-	status   int
-	Problem  string `json:"problem"`
-	Command  string `json:"command,omitempty"`
-	Password bool   `json:"password,omitempty"` // this port accepts a password
+	status    int
+	Problem   string `json:"problem"`
+	Command   string `json:"command,omitempty"`
+	Password  bool   `json:"password,omitempty"`  // this port accepts a password
+	Uncertain bool   `json:"uncertain,omitempty"` // the request may have changed keys
 }
 
 func (e *userError) Error() string { return e.Problem }
@@ -101,7 +102,7 @@ func writeError(err error) *userError {
 		return &userError{status: http.StatusUnprocessableEntity, Problem: "The change was rejected: " + cause + "."}
 	}
 	return &userError{
-		status: http.StatusServiceUnavailable, Command: "kvctl doctor",
+		status: http.StatusServiceUnavailable, Command: "kvctl doctor", Uncertain: true,
 		Problem: "The change may or may not have been applied: " + cause + ". Check the key before you try again.",
 	}
 }

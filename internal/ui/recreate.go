@@ -81,7 +81,7 @@ func (s *Server) recreate(ctx context.Context, v api.UIUser, kvs []*mvccpb.KeyVa
 	result.reverted, err = s.revertOvertaken(ctx, v, kvs, checked, result.revision)
 	if err != nil {
 		s.d.Logger.Warn("keys that were restored in the web UI may be stale", "user", v.Name(), "revision", result.revision, "error", err)
-		return result, &userError{status: http.StatusServiceUnavailable, Problem: fmt.Sprintf(
+		return result, &userError{status: http.StatusServiceUnavailable, Uncertain: true, Problem: fmt.Sprintf(
 			"The change was applied at revision %d, but another client may have written and deleted a key just before. Check the keys.",
 			result.revision)}
 	}

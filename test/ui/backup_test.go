@@ -201,10 +201,10 @@ func TestPreviewAcceptsTheTimesOnItsScreen(t *testing.T) {
 	t.Parallel()
 	b := newTab(t)
 	target := "file://" + t.TempDir()
-	m := start(t)
-	m.put("key", "value") // before the backup begins, so that all of its times have this revision
-	m.Stop()
-	m.Member = oracle.Start(t, oracle.Kvd(t), oracle.Options{DataDir: m.DataDir, PeerURL: m.PeerURL, Args: m.args("--backup=" + target)})
+	m := &backedUp{member: start(t, "--backup="+target), target: target}
+	m.awaitUpload()
+	m.put("key", "value")
+	m.awaitUpload()
 	_, err := chromedp.Call(b.ctx, emulation.SetTimezoneOverride, emulation.SetTimezoneOverrideParams{TimezoneID: "Asia/Kolkata"})
 	b.must(err)
 	b.open(m.link())
@@ -218,13 +218,20 @@ func TestPreviewAcceptsTheTimesOnItsScreen(t *testing.T) {
 	b.press("Backup")
 	b.preview("", "")
 	b.sees("#backups", "Backed up to 2")
-	shown := regexp.MustCompile(`\d{4}-\d\d-\d\d \d\d:\d\d:\d\d UTC\+05:30`).FindAllString(b.text("main"), -1)
+	shown := regexp.MustCompile(`\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3} UTC\+05:30`).FindAllString(b.text("main"), -1)
 	if len(shown) != 4 {
 		t.Fatalf("want the times of the backup, of the verification, and of both ends of the coverage: %s", b.text("main"))
 	}
-	for _, at := range append(shown, strings.TrimSuffix(shown[0], " UTC+05:30")) {
-		if b.preview(at, ""); !strings.HasPrefix(b.text("#preview"), "At revision 2") {
-			t.Errorf("%s: %s", at, b.text("#preview"))
+	for _, c := range []struct{ at, want string }{
+		{shown[0], "At revision 2"},
+		{strings.TrimSuffix(shown[0], " UTC+05:30"), "At revision 2"},
+		{shown[1], "At revision "}, // The verification may precede the write.
+		{shown[2], "At revision 1"},
+		{shown[3], "At revision 2"},
+		{"garbage", `Preview failed: --at: "garbage" is not a valid time; use a form such as 2026-12-18T14:03:00Z`},
+	} {
+		if b.preview(c.at, ""); !strings.HasPrefix(b.text("#preview"), c.want) {
+			t.Errorf("%s: %s", c.at, b.text("#preview"))
 		}
 	}
 	b.preview("2999-01-01 00:00", "")
@@ -273,6 +280,7 @@ func TestAdministratorsSeeWhoChangedAKeyOnRequest(t *testing.T) {
 	b.open(m.link())
 	b.openKey(key)
 	b.sees("#authors", "Who changed this key")
+	b.sees("#value code", "--backup-key-file=")
 	b.mu.Lock()
 	early := slices.ContainsFunc(b.requests, func(url string) bool { return strings.HasSuffix(url, "/api/authors") })
 	b.mu.Unlock()

@@ -105,8 +105,15 @@ func TestEditingThroughAFollowerAndWithoutQuorum(t *testing.T) {
 	members[leader].Restart()
 	m.waitsFor("key", `{"key":"/none"}`, "does not exist")
 	m.expect("/config", "theirs again")
+	m.put("/config", "newest")
 	b.press("Save")
+	b.seesInWindow("#review", "another client wrote this key") // The rejected save cannot have been applied.
+	revision := fmt.Sprint("revision ", m.stored("/config").ModRevision)
+	b.sees("#review a", "Open "+revision)
+	b.press("Overwrite " + revision)
 	b.seesInWindow("#outcome", "Saved")
+	b.press("Dismiss")
+	b.await("the undo is gone", func() bool { return b.text("#outcome") == "" })
 }
 
 // waitsFor repeats a request until the response has a text.
@@ -229,6 +236,7 @@ func TestAKeyIsNotRestoredIfItsLaterWritesAreCompacted(t *testing.T) {
 	m.kvctl("del /key")
 	m.kvctl("compaction 6")
 	m.caller().gets("restore", `{"key":"/key","source":"6","absent":"3"}`, 410, "it is unknown whether")
+	m.caller().gets("restore-prefix", `{"prefix":"/","revision":"3"}`, 410, "can no longer be undone")
 	m.caller().gets("restore", `{"key":"/key","source":"6"}`, 400, "")
 	m.caller().gets("restore", `{"key":"/key","source":"6","absent":"7"}`, 200, "revision")
 }

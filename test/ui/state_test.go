@@ -24,8 +24,9 @@ func TestEscapesInValuesAreAVisibleChoice(t *testing.T) {
 		note, stored  string
 	}{
 		{"plain", `a\xffb`, false, `Saving stores \xff as the byte 0xff`, "a\xffb"},
+		{"plain", `[^\x00-\x7f]`, false, "clear “Backslashes begin escapes”", "[^\x00-\x7f]"},
 		{"plain", `a\xffb`, true, "stored as you typed them", `a\xffb`},
-		{"a\r\n", `\x00\\` + "\n", false, "each backslash", "\x00\\\r\n"},
+		{"a\r\n", `\x00\\` + "\n", false, `\\ as one backslash`, "\x00\\\r\n"},
 		{`a\xffb`, `a\xffbc`, false, "stored as you typed them", `a\xffbc`},
 		{`a\xffb`, `a\xffb`, true, "each backslash is shown twice", "a\xffb"},
 		{"{}", `{"dir":"C:\\x86\\bin"}`, false, "22 bytes", `{"dir":"C:\\x86\\bin"}`},

@@ -12,7 +12,7 @@ export function backupView(place, { watch, signal }) {
 
 const backup = b => [
   h('p', { class: b.severity === 'ok' ? 'well' : b.severity === 'problem' ? 'wrong' : 'warn' }, b.state),
-  facts(['backed up to', b.newest ? moment(b.newest) : 'unknown'], ['verified up to', b.proven ? moment(b.proven) : 'unknown']),
+  facts(['backed up to', b.newest ? moment(b.newest, true) : 'unknown'], ['verified up to', b.proven ? moment(b.proven, true) : 'unknown']),
 ];
 
 const none = () => h('p', null, 'The leader has no continuous backup configured. To enable it, set the backup option on every member.');

@@ -82,10 +82,10 @@ export function duration(seconds) {
   return plural(Math.floor(seconds), 'second');
 }
 
-// moment writes a time in the visitor's zone, as 2026-12-18 14:03:00 UTC+01:00.
-export function moment(time) {
+// moment writes a time in the visitor's zone, as 2026-12-18 14:03:00 UTC+01:00. If exact is set, it includes the milliseconds.
+export function moment(time, exact = false) {
   const at = new Date(time);
-  return new Date(at - at.getTimezoneOffset() * 60000).toISOString().slice(0, 19).replace('T', ' ') + ` ${zone(at)}`;
+  return new Date(at - at.getTimezoneOffset() * 60000).toISOString().slice(0, exact ? 23 : 19).replace('T', ' ') + ` ${zone(at)}`;
 }
 
 // zone names the browser's time zone at a time, as UTC or UTC+01:00.

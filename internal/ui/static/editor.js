@@ -2,6 +2,7 @@
 // value, and the user reviews that comparison. Saving names the revision with which the edit began. Only the
 // separate action that overwrites names a newer one.
 import { action } from './action.js';
+import { placeLink } from './address.js';
 import { codeEditor } from './code.js';
 import { sideBySide } from './diff.js';
 import { faint, field, fill, form, h, plural } from './dom.js';
@@ -148,7 +149,8 @@ function reviewOf(draft, reviewed, context, lock) {
     const changedAgain = () => banner('warn', 'Not saved: the key has changed again. Choose Review changes to see how.');
     const text = current.revision === '0' ? 'Create the key again' : `Overwrite revision ${current.revision}`;
     const overwrite = writeAction(text, key, context, () => put(current.revision, changedAgain), { kind: 'danger' });
-    return [banner('warn', describeConflict(draft, current, uncertain), overwrite.button), overwrite.status];
+    const version = current.revision !== '0' && placeLink(`Open revision ${current.revision}`, { ...keyPlace, revision: current.revision }, context.go);
+    return [banner('warn', [describeConflict(draft, current, uncertain), ' ', version], overwrite.button), overwrite.status];
   }
 
   const save = writeAction('Save', key, context, () => put(draft.base.revision, offerOverwrite), { kind: 'primary' });
@@ -174,7 +176,7 @@ function describeChanges(draft, review) {
     sideBySide(exists && `revision ${review.revision}`, 'your text', review),
     faint(`The new value has ${plural(review.bytes, 'byte')}.`),
     key === name ? addedEscapesWarning(place.key ?? place.prefix ?? '', name) : faint('The name is stored as you typed it. Names are shown with each backslash doubled.'),
-    escaped ? addedEscapesWarning(base.escaped ? base.text : '', text)
+    escaped ? addedEscapesWarning(base.escaped ? base.text : '', text, base.escaped ? undefined : `clear “${escapesLabel}”`)
       : hasByteEscape(text) && banner('warn', `Backslashes in the value are stored as you typed them. To store a byte such as \\xff, select “${escapesLabel}”.`),
     breaksJSON && banner('warn', 'The current value is valid JSON, but your text is not.'),
   ];

@@ -43,12 +43,13 @@ export function typedKey(typed, prefix) {
  * any. Pasted text such as bin\x86 contains them by accident.
  * @param {string} before
  * @param {string} after
+ * @param {string} remedy how to store the text literally
  */
-export function addedEscapesWarning(before, after) {
+export function addedEscapesWarning(before, after, remedy = 'double each backslash') {
   /** @type {Map<string, number>} */
   const added = new Map();
   for (const escape of escapesIn(after)) added.set(escape, (added.get(escape) ?? 0) + 1);
   for (const escape of escapesIn(before)) added.set(escape, (added.get(escape) ?? 0) - 1);
   const meanings = [...added].filter(([, n]) => n > 0).map(([escape]) => `${escape} as ${escape[1] === 'x' ? `the byte 0${escape.slice(1)}` : 'one backslash'}`);
-  return meanings.length > 0 && banner('warn', `Saving stores ${meanings.join(', ')}. To store text literally, double each backslash.`);
+  return meanings.length > 0 && banner('warn', `Saving stores ${meanings.join(', ')}. To store text literally, ${remedy}.`);
 }

@@ -41,7 +41,8 @@ export async function post(path, question = {}, signal, long) {
   if (response.ok) return answer;
   const newTab = path === 'visitor' && location.hash && !hasSession(); // opened from a link or a bookmark
   if (response.status === 401 && newTab && await borrowSession()) return post(path, question, signal, long);
-  const error = Object.assign(new Error(answer.problem), { command: answer.command, password: answer.password, status: response.status });
+  const error = Object.assign(new Error(answer.problem),
+    { command: answer.command, password: answer.password, uncertain: answer.uncertain, status: response.status });
   error.expected = response.status === 401 && path !== 'sign-in'; // the user has done nothing wrong
   if (error.expected && headers.Authorization === authorization()) { // a late response does not end a newer session
     sessionStorage.removeItem(stored);

@@ -43,8 +43,10 @@ export function previewForm(targets, signal) {
   const result = h('div');
   const run = action('Preview', signal, async () => {
     fill(result, h('p', { class: 'faint', role: 'status' }, 'Restoring a temporary copy for comparison. This can take minutes for a large database…'));
-    const question = { target: target.value, at: pointInTime(at.value.trim()), prefix: prefix.value };
-    const response = await post('preview', question, signal, true).catch(inLocalTime).finally(() => fill(result));
+    const typed = at.value.trim();
+    const question = { target: target.value, at: pointInTime(typed), prefix: prefix.value };
+    const isLocalTime = question.at !== typed;
+    const response = await post('preview', question, signal, true).catch(isLocalTime ? inLocalTime : undefined).finally(() => fill(result));
     fill(result, preview(response, question.prefix)).firstElementChild.scrollIntoView({ block: 'nearest' });
   }, { kind: 'primary', submit: true });
   return [
@@ -71,7 +73,7 @@ function pointInTime(text) {
  */
 function inLocalTime(error) {
   error.message = error.message.replace(/(?<!--at )\d{4}-\d\d-\d\dT[\d:.]+(Z|[+-]\d\d:\d\d)/g,
-    time => Number.isNaN(Date.parse(time)) ? time : moment(time));
+    time => Number.isNaN(Date.parse(time)) ? time : moment(time, true));
   throw error;
 }
 
@@ -83,7 +85,7 @@ function preview(p, prefix) {
   const { keys, size } = p.total;
   return [
     h('p', { role: 'status' }, `At revision ${p.revision}, the database had ${plural(keys, 'key')} (${bytes(size)})`, prefix && [' under ', keyName(prefix)], '.'),
-    faint(`The backup covers ${moment(p.oldest)} to ${moment(p.newest)}. This preview did not modify the cluster.`),
+    faint(`The backup covers ${moment(p.oldest, true)} to ${moment(p.newest, true)}. This preview did not modify the cluster.`),
     keys > 0 && [h('h2', null, 'Put keys back into this cluster'), putBack(p)],
     p.differences && differingKeys(p.differences, p.diff),
     p.restore && [

@@ -17,9 +17,9 @@ const conflictAfterUnknown = 'Nothing was changed this time, because the data ha
 
 /**
  * Reports whether a write that failed with an error may have been applied nevertheless.
- * @param {{silent?: boolean, status?: number}} error
+ * @param {{silent?: boolean, uncertain?: boolean}} error
  */
-export const mayBeApplied = error => error.silent === true || error.status === 503;
+export const mayBeApplied = error => error.silent === true || error.uncertain === true;
 
 /**
  * Returns an action that writes. If it fails after the user has left the view, `pending` reports that.
@@ -72,7 +72,7 @@ function undoBanner(undo, place, context) {
     return [banner('warn', error.message, rest.button), rest.status];
   };
   const all = writeAction('Undo', key ?? prefix, context, () => run(false).catch(offerTheRest));
-  return h('div', null, banner('well', undo.text, all.button), all.status);
+  return h('div', null, banner('well', undo.text, all.button, button('Dismiss', () => context.memory.removeUndo(undo))), all.status);
 }
 
 /**
