@@ -123,7 +123,7 @@ func describeAuthor(line keyhistory.Line, lease string) string {
 	case line.User != "":
 		return fmt.Sprintf("by %q", line.User)
 	case line.UserUnknown == keyhistory.AuthDisabled:
-		return "by an unknown user (authentication was off)"
+		return "by an unknown user (authentication was disabled)"
 	}
 	reason := "only a snapshot has this change"
 	if line.UserUnknown == keyhistory.Recorded {

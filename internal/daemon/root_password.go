@@ -143,8 +143,8 @@ func (m *memberRole) enableAuth(ctx context.Context, hash []byte) error {
 	}
 }
 
-// awaitPublishedQuorum waits until a quorum of the voters has published itself, unless the cluster has already been
-// written to. Those voters are running, because they have committed this member's publication.
+// awaitPublishedQuorum waits until a quorum of the voters has published itself. Those voters are running, because they
+// have committed this member's publication. A cluster with keys has already served clients, so it needs no wait.
 func (m *memberRole) awaitPublishedQuorum(ctx context.Context) error {
 	if m.replica.View().Keys.Revision() > 1 {
 		return nil

@@ -33,7 +33,7 @@ func (s *Server) recreateKey(ctx context.Context, v api.UIUser, old *mvccpb.KeyV
 	result, err := s.recreate(ctx, v, []*mvccpb.KeyValue{old}, absent)
 	if err == nil && result.reverted > 0 {
 		err = &userError{status: http.StatusConflict, Problem: fmt.Sprintf(
-			"Another client wrote and deleted this key at the same moment, so its restoration at revision %d was reverted.",
+			"Another client wrote and deleted this key concurrently, so its restoration at revision %d was reverted.",
 			result.revision)}
 	}
 	return written{Revision: result.revision}, err

@@ -13,6 +13,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/chromedp/cdproto/emulation"
 	"github.com/chromedp/chromedp"
@@ -203,8 +204,12 @@ func TestPreviewAcceptsTheTimesOnItsScreen(t *testing.T) {
 	target := "file://" + t.TempDir()
 	m := &backedUp{member: start(t, "--backup="+target), target: target}
 	m.awaitUpload()
+	beforePut := float64(time.Now().UnixMilli()) / 1000
 	m.put("key", "value")
 	m.awaitUpload()
+	b.await("the member's report of that upload", func() bool {
+		return m.Metric(t, `kvd_backup_newest_timestamp_seconds{target="`+target+`"}`) >= beforePut
+	})
 	_, err := chromedp.Call(b.ctx, emulation.SetTimezoneOverride, emulation.SetTimezoneOverrideParams{TimezoneID: "Asia/Kolkata"})
 	b.must(err)
 	b.open(m.link())
@@ -251,7 +256,7 @@ func TestBackupOfAnUnreachableLeaderIsUnknown(t *testing.T) {
 		leader := c.Leader()
 		b.open(members[slices.IndexFunc(members, func(m *member) bool { return m.Member != leader })].link())
 		b.press("Backup")
-		b.sees("#backups", "backup")
+		b.await("the state of the backup", func() bool { return b.text("#backups") != "" })
 		return strings.HasPrefix(b.text("#backups"), "The state of the backup is unknown")
 	})
 	b.seesInWindow("#backups", "The state of the backup is unknown")
@@ -309,7 +314,7 @@ func TestAdministratorsSeeWhoChangedAKeyOnRequest(t *testing.T) {
 		return response;
 	}; })(Response.prototype.json)`)
 	b.press("Show times and users")
-	b.sees("#authors", "gap in the backup Changes in this period may be missing. The key was deleted in it. 9 before 2",
+	b.sees("#authors", "gap in the backup Changes in this period may be missing. The key did not exist afterward. 9 before 2",
 		"unknown deleted: its lease expired or was revoked discarded by a recovery or restore")
 	b.picture("authors-gap")
 

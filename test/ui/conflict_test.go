@@ -82,7 +82,9 @@ func (b *tab) editWithConflictOn(m *member, key string) {
 func TestEditingThroughAFollowerAndWithoutQuorum(t *testing.T) {
 	t.Parallel()
 	b := newTab(t)
-	c, members := startThree(t, func(_ *member, o *oracle.Options) { o.Args = append(o.Args, allowEdit) })
+	c, members := startThree(t, func(_ *member, o *oracle.Options) {
+		o.Args = append(o.Args, allowEdit, "--election-timeout=5000") // The writes are not retried, so the leader must outlast a stall.
+	})
 	leader := c.AgreedLeader(0, 1, 2)
 	others := c.Others(leader)
 	m := members[others[0]]

@@ -24,7 +24,7 @@ const (
 
 // The values of Line.UserUnknown.
 const (
-	AuthDisabled = "auth-disabled" // authentication was off
+	AuthDisabled = "auth-disabled" // authentication was disabled
 	Recorded     = "recorded"      // "kvd backup run" wrote the backup from watch events, which name no user
 	NotInLog     = "not-in-log"    // the change is known only from the key history in a snapshot
 	LeaseEnded   = "lease-ended"   // see CauseLeaseEnded

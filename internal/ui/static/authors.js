@@ -32,7 +32,7 @@ const deletions = {
 const unknownUsers = {
   'auth-disabled': 'unknown: authentication was disabled',
   recorded: 'unknown: "kvd backup run" records no users',
-  'not-in-log': "unknown: the change is not in the backup's log",
+  'not-in-log': 'unknown: only a snapshot has this change',
 };
 
 /** @type {Record<string, string>} */
@@ -80,7 +80,7 @@ const changeList = ({ changes, more, command: listAll }) => [
 /** @param {Change} c */
 function cells(c) {
   if (c.change === 'gap') {
-    const notes = ['Changes in this period may be missing.', c.absent && ' The key was deleted in it.', c.reason && ` ${c.reason}`];
+    const notes = ['Changes in this period may be missing.', c.absent && ' The key did not exist afterward.', c.reason && ` ${c.reason}`];
     return ['', period(c), '', [badge('warn', 'gap in the backup'), ' ', notes]];
   }
   return [

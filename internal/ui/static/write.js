@@ -72,7 +72,8 @@ function undoBanner(undo, place, context) {
     return [banner('warn', error.message, rest.button), rest.status];
   };
   const all = writeAction('Undo', key ?? prefix, context, () => run(false).catch(offerTheRest));
-  return h('div', null, banner('well', undo.text, all.button, button('Dismiss', () => context.memory.removeUndo(undo))), all.status);
+  const dismiss = button('Dismiss', () => all.button.disabled || context.memory.removeUndo(undo)); // A running undo must show its outcome.
+  return h('div', null, banner('well', undo.text, all.button, dismiss), all.status);
 }
 
 /**
