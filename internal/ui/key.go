@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -199,7 +200,8 @@ func (s *Server) explainMissing(err error, v api.UIUser, key browse.Key, revisio
 		failure.Command = strings.Replace(failure.Command, "REVISION", strconv.FormatInt(revision, 10), 1)
 	}
 	if targets := s.d.Backup.Targets; len(targets) > 0 && v.Admin() {
-		failure.Command = strings.Replace(failure.Command, " TARGET", " "+shell.Quote(append(targets[:1:1], s.d.Backup.keyFlags()...)...), 1)
+		arguments := slices.Concat(targets[:1], s.d.Backup.keyFlags())
+		failure.Command = strings.Replace(failure.Command, " TARGET", " "+shell.Quote(arguments...), 1)
 	}
 	return failure.about(key)
 }
