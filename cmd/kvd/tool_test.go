@@ -53,8 +53,8 @@ func TestSubcommandsReportUsageErrors(t *testing.T) {
 		// etcdutl 3.5 had this subcommand.
 		{"--endpoints x snapshot save x.db --cacert ca.crt", cli.ExitError, `unknown command "save" for "kvd snapshot"`},
 		{"backup serve file:///nowhere --at=-1", cli.ExitBadArgs, "--at=-1: a revision must be at least 1"},
-		{"restore file:///nowhere --preview --at=", cli.ExitBadArgs, "the value is empty"},
-		{"restore file:///nowhere --preview --before=", cli.ExitBadArgs, "the value is empty"},
+		{"restore file:///nowhere --preview --at=", cli.ExitError, "the value is empty"},
+		{"restore file:///nowhere --preview --before=", cli.ExitError, "the value is empty"},
 		{"backup serve file:///nowhere --at=0", cli.ExitBadArgs, "--at=0: a revision must be at least 1"},
 		{"restore file:///nowhere --data-dir " + filepath.Dir(dir), cli.ExitError, "not empty"}, // before the backup is read
 		{"restore file:///nowhere --name n1 --initial-cluster n2=http://localhost:2380", cli.ExitError, "n1"},
