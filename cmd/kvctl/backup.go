@@ -33,7 +33,7 @@ func (o *backupOptions) wanted() bool { return *o != backupOptions{} }
 
 // runBackupReader runs "kvd backup NAME", because kvctl does not contain the code that replays a
 // backup. It calls consume with kvd's output, and ends kvd when consume returns. If kvd exits first,
-// consume's context is canceled, and an error of kvd replaces that of consume.
+// consume's context is canceled, and kvd's error takes precedence.
 func (p *program) runBackupReader(name string, o *backupOptions, in io.Reader, consume func(context.Context, io.Reader) error) error {
 	if o.target == "" {
 		return cli.Failf(cli.ExitBadArgs, "--at, --generation and --backup-key-file require --backup; "+

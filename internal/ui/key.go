@@ -184,7 +184,7 @@ func (s survivors) Scan(ctx context.Context, q browse.Query, visit func(*mvccpb.
 }
 
 // explainMissing completes an error that says that a key or a revision is missing. It states how far that is
-// known, and fills in the command that reads the key from a backup. Only administrators are told the backup's target.
+// known, and fills in the command that reads the key from a backup. Only administrators see the backup target.
 func (s *Server) explainMissing(err error, v api.UIUser, key browse.Key, revision int64) error {
 	noKey := errors.Is(err, browse.ErrNoKey)
 	if !noKey && !errors.Is(err, browse.ErrCompacted) {

@@ -22,7 +22,7 @@ import (
 
 var ownAddress = regexp.MustCompile(`^http://127\.0\.0\.1:\d+/((third_party/[a-z/-]+|[a-z]+)\.(js|css|svg)|api/[a-z-]+)?$`)
 
-// The size of a tab, which is that of a small laptop.
+// The viewport size, as on a small laptop.
 const windowWidth, windowHeight = 1280, 720
 
 var endBrowser = func() {}

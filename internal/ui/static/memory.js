@@ -54,7 +54,7 @@ export class Memory extends EventTarget {
     Object.assign(this, JSON.parse(sessionStorage.getItem(item)));
   }
 
-  /** @param {string} user who has signed in */
+  /** @param {string} user the signed-in user */
   assignTo(user) {
     this.user = user;
     this.#store();

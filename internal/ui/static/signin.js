@@ -1,4 +1,4 @@
-// The page for a user who is not signed in.
+// The sign-in page.
 import { action } from './action.js';
 import { command, faint, field, form, h } from './dom.js';
 
