@@ -12,8 +12,8 @@ import (
 	"kvd/internal/base/prose"
 	"kvd/internal/base/terminal"
 	"kvd/internal/client/subprocess"
+	"kvd/internal/client/support"
 	"kvd/internal/doctor"
-	"kvd/internal/doctor/support"
 )
 
 func newDoctorCommand(p *program) *cobra.Command {

@@ -15,7 +15,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/client/apiclient"
-	"kvd/internal/cluster/restart/rolling"
+	"kvd/internal/replica/rolling"
 )
 
 func newEndpointCommand(p *program) *cobra.Command {

@@ -64,11 +64,11 @@ func TestTheReferenceIsCurrent(t *testing.T) {
 // storage engine, consensus or API layers; storage/vfs only wraps the operating system's files.
 var clientPackages = strings.Fields(`
 	backup/keyhistory
-	api/apierror api/usage base/atomicfile base/bounded base/bytesize base/clock base/etcdversion base/manual base/pemfile base/prose
+	api/apierror limit/usage base/atomicfile base/bounded base/bytesize base/clock base/etcdversion base/manual base/pemfile base/prose
 	base/roff base/shell base/table base/terminal
 	base/terminal/progress base/textfile base/userpath base/wire client/apiclient client/browse client/certdir client/keys
-	client/loadtest client/mirror client/snapshotfile client/subprocess client/txnsyntax cluster/kvhash cluster/procedure cluster/quorum
-	cluster/restart/rolling doctor doctor/notice doctor/support doctor/symptom pki/adminclient pki/clientcert pki/parentca storage/vfs
+	client/loadtest client/mirror client/snapshotfile client/subprocess client/txnsyntax state/kvhash cluster/procedure state/quorum
+	replica/rolling doctor health/notice client/support health/symptom pki/adminclient pki/clientcert pki/parentca storage/vfs
 	state/watch/eager transport/httpproxy transport/localhost`)
 
 // TestKvctlDoesNotLinkTheServer follows all imports, so that an allowed package cannot pull in the server.

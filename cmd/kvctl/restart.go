@@ -11,7 +11,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/base/clock"
-	"kvd/internal/cluster/restart/rolling"
+	"kvd/internal/replica/rolling"
 )
 
 // coordinatorTimeout is the minimum timeout for a request to the restart coordinator, which may

@@ -12,8 +12,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/api/usage"
 	"kvd/internal/client/apiclient"
+	"kvd/internal/limit/usage"
 )
 
 // noRangeEnd is the range end of an open-ended range.

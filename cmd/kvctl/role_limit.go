@@ -14,10 +14,10 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/api/usage"
 	"kvd/internal/base/bytesize"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/client/browse"
+	"kvd/internal/limit/usage"
 )
 
 func newRoleLimitCommand(p *program) *cobra.Command {

@@ -14,7 +14,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/symptom"
 	"kvd/internal/testkit"
 	"kvd/internal/testkit/fakeetcd"
 )

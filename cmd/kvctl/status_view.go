@@ -12,7 +12,7 @@ import (
 
 	"kvd/internal/base/table"
 	"kvd/internal/doctor"
-	"kvd/internal/doctor/notice"
+	"kvd/internal/health/notice"
 )
 
 // clusterView is the view of "status".

@@ -20,8 +20,8 @@ import (
 	"kvd/internal/base/prose"
 	"kvd/internal/base/terminal/progress"
 	"kvd/internal/client/subprocess"
+	"kvd/internal/client/support"
 	"kvd/internal/doctor"
-	"kvd/internal/doctor/support"
 )
 
 // supportOptions holds the flags of "support".

@@ -11,8 +11,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
-	"kvd/internal/api/usage"
 	"kvd/internal/client/apiclient"
+	"kvd/internal/limit/usage"
 	"kvd/internal/testkit"
 	"kvd/internal/testkit/fakeetcd"
 )

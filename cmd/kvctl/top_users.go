@@ -13,12 +13,12 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/api/usage"
 	"kvd/internal/base/prose"
 	"kvd/internal/base/table"
 	"kvd/internal/base/terminal/progress"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/client/browse"
+	"kvd/internal/limit/usage"
 )
 
 // endpointUsage holds the usage report of one endpoint, or the error that prevented it.

@@ -12,9 +12,9 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/base/bounded"
 	"kvd/internal/base/prose"
+	"kvd/internal/bootstrap"
+	"kvd/internal/bootstrap/offline"
 	"kvd/internal/config"
-	"kvd/internal/replica/bootstrap"
-	"kvd/internal/storage/offline"
 )
 
 func newCheckCommand(t *tool) *cobra.Command {

@@ -15,9 +15,9 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/base/terminal"
-	"kvd/internal/cluster/provision"
 	"kvd/internal/config"
 	"kvd/internal/pki"
+	"kvd/internal/provision"
 )
 
 func newClusterCommand(t *tool) *cobra.Command {

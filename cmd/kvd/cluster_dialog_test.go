@@ -10,9 +10,9 @@ import (
 	"syscall"
 	"testing"
 
-	"kvd/internal/cluster/provision"
 	"kvd/internal/pki"
 	"kvd/internal/pki/adminclient"
+	"kvd/internal/provision"
 	"kvd/internal/testkit"
 )
 

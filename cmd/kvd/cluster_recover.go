@@ -15,10 +15,10 @@ import (
 	"kvd/internal/backup/target"
 	"kvd/internal/base/terminal"
 	"kvd/internal/base/terminal/progress"
-	"kvd/internal/cluster/provision"
+	"kvd/internal/bootstrap/offline"
 	"kvd/internal/config"
+	"kvd/internal/provision"
 	"kvd/internal/state/member"
-	"kvd/internal/storage/offline"
 )
 
 const recoverHelp = `Makes this host the only member of a working cluster, and prints the command with

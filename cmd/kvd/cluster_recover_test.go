@@ -23,10 +23,10 @@ import (
 
 	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
+	"kvd/internal/bootstrap"
 	"kvd/internal/client/apiclient"
-	"kvd/internal/doctor/support"
+	"kvd/internal/client/support"
 	"kvd/internal/pki"
-	"kvd/internal/replica/bootstrap"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/wal"

@@ -19,8 +19,8 @@ import (
 	"time"
 
 	"kvd/internal/client/apiclient"
-	"kvd/internal/cluster/provision"
 	"kvd/internal/pki"
+	"kvd/internal/provision"
 	"kvd/internal/testkit"
 )
 

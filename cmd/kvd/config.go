@@ -15,7 +15,7 @@ import (
 	"kvd/internal/base/bounded"
 	"kvd/internal/config"
 	"kvd/internal/daemon"
-	"kvd/internal/systemd/units"
+	"kvd/internal/provision/units"
 )
 
 const configUsage = `Validates the daemon's configuration, or explains where each value comes from.

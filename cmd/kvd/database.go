@@ -10,9 +10,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/replica/bootstrap"
+	"kvd/internal/bootstrap"
+	"kvd/internal/bootstrap/offline"
 	"kvd/internal/state/member"
-	"kvd/internal/storage/offline"
 )
 
 func newHashKVCommand(t *tool) *cobra.Command {

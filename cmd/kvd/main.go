@@ -19,10 +19,10 @@ import (
 	"kvd/internal/base/terminal"
 	"kvd/internal/config"
 	"kvd/internal/daemon"
-	"kvd/internal/daemon/logging"
+	"kvd/internal/logging"
+	"kvd/internal/provision/units"
 	"kvd/internal/state/member"
 	"kvd/internal/systemd"
-	"kvd/internal/systemd/units"
 )
 
 // version and commit are set by the linker; see kvd.Release.

@@ -10,8 +10,8 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/base/bounded"
 	"kvd/internal/client/apiclient"
-	"kvd/internal/cluster/provision"
 	"kvd/internal/config"
+	"kvd/internal/provision"
 )
 
 const memberUsage = `"kvd member rejoin" replaces a member whose data is lost, corrupt, or left over

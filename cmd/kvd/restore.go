@@ -19,10 +19,10 @@ import (
 	"kvd/internal/backup/restore"
 	"kvd/internal/backup/restore/putback"
 	"kvd/internal/backup/target"
+	"kvd/internal/bootstrap"
+	"kvd/internal/bootstrap/offline"
 	"kvd/internal/client/browse"
 	"kvd/internal/daemon"
-	"kvd/internal/replica/bootstrap"
-	"kvd/internal/storage/offline"
 )
 
 func newRestoreCommand(t *tool) *cobra.Command {

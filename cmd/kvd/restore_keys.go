@@ -18,10 +18,10 @@ import (
 	"kvd/internal/backup/restore"
 	"kvd/internal/backup/restore/putback"
 	"kvd/internal/base/prose"
+	"kvd/internal/bootstrap/offline"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/client/apiclient/memberlist"
 	"kvd/internal/state/member"
-	"kvd/internal/storage/offline"
 )
 
 // liveFlags are the flags for the restore modes that create no member: --preview and --into.

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"kvd/internal/daemon"
-	"kvd/internal/daemon/logging"
+	"kvd/internal/logging"
 )
 
 // repeatWindow is the period in which a second stop signal counts as a duplicate of the first.

@@ -14,7 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"kvd/internal/daemon"
-	"kvd/internal/daemon/logging"
+	"kvd/internal/logging"
 	"kvd/internal/testkit"
 )
 

@@ -12,12 +12,12 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/base/bounded"
-	"kvd/internal/cluster/provision"
+	"kvd/internal/bootstrap"
+	"kvd/internal/bootstrap/offline"
 	"kvd/internal/config"
 	"kvd/internal/daemon"
-	"kvd/internal/replica/bootstrap"
+	"kvd/internal/provision"
 	"kvd/internal/replica/peer"
-	"kvd/internal/storage/offline"
 )
 
 func newSnapshotCommand(t *tool) *cobra.Command {

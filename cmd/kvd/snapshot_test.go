@@ -7,8 +7,8 @@ import (
 	"testing"
 	"time"
 
-	"kvd/internal/replica/bootstrap"
-	"kvd/internal/storage/offline"
+	"kvd/internal/bootstrap"
+	"kvd/internal/bootstrap/offline"
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
 )

@@ -13,8 +13,8 @@ import (
 	"kvd/internal/base/bounded"
 	"kvd/internal/config"
 	"kvd/internal/daemon"
+	"kvd/internal/provision/units"
 	"kvd/internal/systemd"
-	"kvd/internal/systemd/units"
 )
 
 // generatorName is the name of the link to this binary in systemd's generator directory.

@@ -8,7 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/cluster/takeover"
+	"kvd/internal/provision/takeover"
 )
 
 const takeoverHelp = `Replaces the etcd service of this host with kvd, while the cluster serves

@@ -16,8 +16,8 @@ import (
 	"kvd/internal/base/table"
 	"kvd/internal/base/terminal"
 	"kvd/internal/base/terminal/progress"
+	"kvd/internal/bootstrap/offline"
 	"kvd/internal/client/apiclient"
-	"kvd/internal/storage/offline"
 )
 
 // tool holds the standard streams and the common flags for one run of a subcommand.

@@ -10,8 +10,8 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/base/prose"
-	"kvd/internal/replica/bootstrap"
-	"kvd/internal/storage/offline"
+	"kvd/internal/bootstrap"
+	"kvd/internal/bootstrap/offline"
 )
 
 func newWALCommand(t *tool) *cobra.Command {

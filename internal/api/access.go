@@ -8,8 +8,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
-	"kvd/internal/api/admission"
 	"kvd/internal/api/apierror"
+	"kvd/internal/limit/admission"
 	"kvd/internal/replica"
 	"kvd/internal/state"
 	"kvd/internal/state/auth"

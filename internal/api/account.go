@@ -13,8 +13,8 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
-	"kvd/internal/api/admission"
-	"kvd/internal/api/usage"
+	"kvd/internal/limit/admission"
+	"kvd/internal/limit/usage"
 	"kvd/internal/state"
 	"kvd/internal/state/auth"
 	"kvd/internal/state/member"

@@ -13,8 +13,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/api/credential"
 	"kvd/internal/base/clock"
+	"kvd/internal/credential"
 	"kvd/internal/replica"
 	"kvd/internal/state"
 	"kvd/internal/state/auth"

@@ -15,7 +15,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/api/credential"
+	"kvd/internal/credential"
 	"kvd/internal/replica"
 	"kvd/internal/state"
 	"kvd/internal/testkit"

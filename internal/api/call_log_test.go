@@ -12,7 +12,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/metadata"
 
-	"kvd/internal/daemon/logging"
+	"kvd/internal/logging"
 	"kvd/internal/testkit"
 )
 

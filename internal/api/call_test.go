@@ -16,7 +16,7 @@ import (
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/api/admission"
+	"kvd/internal/limit/admission"
 	"kvd/internal/replica"
 	"kvd/internal/state"
 	"kvd/internal/systemd"

@@ -4,7 +4,7 @@ import (
 	"context"
 	"time"
 
-	"kvd/internal/api/admission"
+	"kvd/internal/limit/admission"
 	"kvd/internal/replica"
 	"kvd/internal/state"
 	"kvd/internal/transport/rpc"

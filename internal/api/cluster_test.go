@@ -18,7 +18,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/api/credential"
+	"kvd/internal/credential"
 	"kvd/internal/replica"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state"

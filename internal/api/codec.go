@@ -9,9 +9,9 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/api/admission"
 	"kvd/internal/base/prefetch"
 	"kvd/internal/base/wire"
+	"kvd/internal/limit/admission"
 	"kvd/internal/state"
 	"kvd/internal/transport/rpc"
 )

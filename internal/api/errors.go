@@ -8,7 +8,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/api/credential"
+	"kvd/internal/credential"
 	"kvd/internal/replica"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state"

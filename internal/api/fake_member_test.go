@@ -17,7 +17,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
-	"kvd/internal/api/credential"
+	"kvd/internal/credential"
 	"kvd/internal/replica"
 	"kvd/internal/state"
 	"kvd/internal/state/lease"

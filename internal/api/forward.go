@@ -10,8 +10,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/api/admission"
 	"kvd/internal/base/clock"
+	"kvd/internal/limit/admission"
 	"kvd/internal/replica"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state/lease"

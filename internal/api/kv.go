@@ -7,8 +7,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/api/admission"
 	"kvd/internal/base/wire"
+	"kvd/internal/limit/admission"
 	"kvd/internal/replica"
 	"kvd/internal/state"
 	"kvd/internal/state/mvcc"

@@ -10,9 +10,9 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/api/admission"
-	"kvd/internal/api/usage"
 	"kvd/internal/base/clock"
+	"kvd/internal/limit/admission"
+	"kvd/internal/limit/usage"
 	"kvd/internal/state"
 	"kvd/internal/state/auth"
 )

@@ -7,7 +7,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/api/usage"
+	"kvd/internal/limit/usage"
 	"kvd/internal/state"
 	"kvd/internal/state/auth"
 	"kvd/internal/state/mvcc"

@@ -9,7 +9,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/api/usage"
+	"kvd/internal/limit/usage"
 	"kvd/internal/testkit"
 )
 

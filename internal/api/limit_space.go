@@ -13,8 +13,8 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/api/admission"
-	"kvd/internal/api/usage"
+	"kvd/internal/limit/admission"
+	"kvd/internal/limit/usage"
 	"kvd/internal/state"
 	"kvd/internal/state/auth"
 	"kvd/internal/state/mvcc"

@@ -16,7 +16,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/api/usage"
+	"kvd/internal/limit/usage"
 	"kvd/internal/testkit"
 )
 

@@ -17,8 +17,8 @@ import (
 
 	"kvd/internal/base/clock"
 	"kvd/internal/base/etcdversion"
-	"kvd/internal/doctor/notice"
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/notice"
+	"kvd/internal/health/symptom"
 	"kvd/internal/state"
 	"kvd/internal/state/member"
 	"kvd/internal/transport/rpc"

@@ -11,8 +11,8 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
-	"kvd/internal/api/admission"
 	"kvd/internal/base/metric"
+	"kvd/internal/limit/admission"
 	"kvd/internal/replica"
 )
 

@@ -15,8 +15,8 @@ import (
 	"google.golang.org/grpc/peer"
 
 	"kvd/internal/api/apierror"
-	"kvd/internal/api/credential"
-	"kvd/internal/api/usage"
+	"kvd/internal/credential"
+	"kvd/internal/limit/usage"
 	"kvd/internal/state"
 	"kvd/internal/state/auth"
 	"kvd/internal/state/lease"

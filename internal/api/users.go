@@ -12,8 +12,8 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/api/admission"
-	"kvd/internal/api/credential"
+	"kvd/internal/credential"
+	"kvd/internal/limit/admission"
 	"kvd/internal/state"
 	"kvd/internal/state/auth"
 	"kvd/internal/transport/rpc"

@@ -20,7 +20,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/api/credential"
+	"kvd/internal/credential"
 	"kvd/internal/state"
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"

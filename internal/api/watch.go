@@ -14,7 +14,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/api/admission"
+	"kvd/internal/limit/admission"
 	"kvd/internal/state/watch"
 	"kvd/internal/state/watch/eager"
 	"kvd/internal/transport/rpc"

@@ -14,8 +14,8 @@ import (
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
 
-	"kvd/internal/api/credential"
-	"kvd/internal/api/usage"
+	"kvd/internal/credential"
+	"kvd/internal/limit/usage"
 	"kvd/internal/state/watch/eager"
 	"kvd/internal/testkit"
 	"kvd/internal/transport/rpc"

@@ -6,9 +6,9 @@ import (
 
 	"google.golang.org/grpc/mem"
 
-	"kvd/internal/api/admission"
 	"kvd/internal/base/threshold"
 	"kvd/internal/base/wire"
+	"kvd/internal/limit/admission"
 	"kvd/internal/state"
 	"kvd/internal/state/mvcc"
 	"kvd/internal/state/watch"

@@ -17,8 +17,8 @@ import (
 	"strings"
 	"time"
 
-	"kvd/internal/daemon/logging"
-	"kvd/internal/replica/bootstrap"
+	"kvd/internal/bootstrap"
+	"kvd/internal/logging"
 )
 
 // ExitStatus is the exit status for an invalid configuration (EX_CONFIG in sysexits.h).

@@ -13,7 +13,7 @@ import (
 	"testing"
 	"time"
 
-	"kvd/internal/replica/bootstrap"
+	"kvd/internal/bootstrap"
 	"kvd/internal/testkit"
 )
 

@@ -8,8 +8,8 @@ import (
 	"strings"
 	"time"
 
-	"kvd/internal/api/credential"
 	"kvd/internal/backup"
+	"kvd/internal/credential"
 )
 
 // Limits on option values, enforced by kvd or etcd.

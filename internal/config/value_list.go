@@ -9,7 +9,7 @@ import (
 	"slices"
 	"strings"
 
-	"kvd/internal/replica/bootstrap"
+	"kvd/internal/bootstrap"
 )
 
 // tomlList accepts a string or an array of strings, which it joins with commas.

@@ -10,11 +10,11 @@ import (
 	"time"
 
 	"kvd/internal/api"
-	"kvd/internal/api/credential"
 	"kvd/internal/base/atomicfile"
 	"kvd/internal/base/bounded"
 	"kvd/internal/base/clock"
 	"kvd/internal/config"
+	"kvd/internal/credential"
 )
 
 // authentication holds the components that identify callers.

@@ -14,7 +14,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/api/credential"
+	"kvd/internal/credential"
 	"kvd/internal/testkit"
 )
 

@@ -6,9 +6,9 @@ import (
 	"net"
 	"testing"
 
+	"kvd/internal/bootstrap"
 	"kvd/internal/config"
 	"kvd/internal/replica"
-	"kvd/internal/replica/bootstrap"
 	"kvd/internal/replica/maintenance"
 	"kvd/internal/storage/wal"
 	"kvd/internal/testkit"

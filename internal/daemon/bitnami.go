@@ -5,7 +5,7 @@ import (
 	"os"
 
 	"kvd/internal/config"
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/symptom"
 	"kvd/internal/storage/datadir"
 )
 

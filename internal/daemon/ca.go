@@ -17,7 +17,7 @@ import (
 
 	"kvd/internal/api"
 	"kvd/internal/base/bounded"
-	"kvd/internal/cluster/autorejoin"
+	"kvd/internal/bootstrap/autorejoin"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
 	"kvd/internal/pki"

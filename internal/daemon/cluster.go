@@ -9,12 +9,12 @@ import (
 	"time"
 
 	"kvd/internal/base/clock"
+	"kvd/internal/bootstrap"
 	"kvd/internal/cluster/autopilot"
-	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/replica"
-	"kvd/internal/replica/bootstrap"
 	"kvd/internal/replica/peer"
+	"kvd/internal/replica/rolling"
 	"kvd/internal/state/member"
 )
 

@@ -15,7 +15,7 @@ import (
 	"kvd/internal/base/clock"
 	"kvd/internal/base/metric"
 	"kvd/internal/config"
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/symptom"
 	"kvd/internal/systemd"
 )
 

@@ -15,7 +15,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"kvd/internal/config"
-	"kvd/internal/daemon/logging"
+	"kvd/internal/logging"
 	"kvd/internal/systemd"
 	"kvd/internal/testkit"
 )

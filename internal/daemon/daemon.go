@@ -37,11 +37,11 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"kvd/internal/bootstrap"
 	"kvd/internal/config"
-	"kvd/internal/daemon/logging"
 	"kvd/internal/daemon/record"
+	"kvd/internal/logging"
 	"kvd/internal/replica"
-	"kvd/internal/replica/bootstrap"
 	"kvd/internal/replica/maintenance"
 	"kvd/internal/storage/datadir"
 	"kvd/internal/storage/vfs"

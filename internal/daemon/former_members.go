@@ -10,8 +10,8 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"kvd/internal/doctor/symptom"
-	"kvd/internal/replica/bootstrap"
+	"kvd/internal/bootstrap"
+	"kvd/internal/health/symptom"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state"
 	"kvd/internal/state/member"

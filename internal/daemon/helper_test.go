@@ -18,7 +18,7 @@ import (
 	"go.uber.org/zap"
 
 	"kvd/internal/config"
-	"kvd/internal/daemon/logging"
+	"kvd/internal/logging"
 	"kvd/internal/systemd"
 	"kvd/internal/testkit"
 )

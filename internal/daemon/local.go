@@ -11,10 +11,10 @@ import (
 	"os"
 	"slices"
 
-	"kvd/internal/api/credential"
 	"kvd/internal/base/bounded"
 	"kvd/internal/cluster/restart"
 	"kvd/internal/config"
+	"kvd/internal/credential"
 	"kvd/internal/pki/admin"
 	"kvd/internal/pki/clientcert"
 	"kvd/internal/state"

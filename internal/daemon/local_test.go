@@ -17,7 +17,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/api/credential"
+	"kvd/internal/credential"
 	"kvd/internal/pki/admin"
 	"kvd/internal/state/auth"
 	"kvd/internal/testkit"

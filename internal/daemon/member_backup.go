@@ -11,7 +11,7 @@ import (
 
 	"kvd/internal/backup"
 	"kvd/internal/backup/ship"
-	"kvd/internal/daemon/memlimit"
+	"kvd/internal/limit/memlimit"
 	"kvd/internal/state"
 	"kvd/internal/storage/store"
 )

@@ -5,7 +5,7 @@ import (
 	"errors"
 	"log/slog"
 
-	"kvd/internal/replica/bootstrap"
+	"kvd/internal/bootstrap"
 	"kvd/internal/replica/maintenance"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state"

@@ -18,7 +18,7 @@ import (
 
 	"kvd/internal/base/clock"
 	"kvd/internal/base/prose"
-	"kvd/internal/cluster/autorejoin"
+	"kvd/internal/bootstrap/autorejoin"
 	"kvd/internal/config"
 	"kvd/internal/replica"
 	"kvd/internal/replica/maintenance"

@@ -9,9 +9,9 @@ import (
 	"path/filepath"
 
 	"kvd/internal/cluster/restart"
-	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/config"
 	"kvd/internal/replica/peer"
+	"kvd/internal/replica/rolling"
 	"kvd/internal/state/member"
 	"kvd/internal/systemd"
 )

@@ -8,10 +8,10 @@ import (
 
 	"kvd/internal/api"
 	"kvd/internal/base/etcdversion"
-	"kvd/internal/cluster/autorejoin"
+	"kvd/internal/bootstrap/autorejoin"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
-	"kvd/internal/daemon/memlimit"
+	"kvd/internal/limit/memlimit"
 	"kvd/internal/replica"
 	"kvd/internal/replica/maintenance"
 	"kvd/internal/replica/peer"

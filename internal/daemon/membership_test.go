@@ -19,12 +19,12 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/bootstrap"
+	"kvd/internal/bootstrap/offline"
 	"kvd/internal/config"
 	"kvd/internal/replica"
-	"kvd/internal/replica/bootstrap"
 	"kvd/internal/replica/maintenance"
 	"kvd/internal/state/member"
-	"kvd/internal/storage/offline"
 	"kvd/internal/testkit"
 )
 

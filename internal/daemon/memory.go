@@ -8,10 +8,10 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"kvd/internal/api"
-	"kvd/internal/api/admission"
 	"kvd/internal/base/metric"
 	"kvd/internal/base/threshold"
-	"kvd/internal/daemon/memlimit"
+	"kvd/internal/limit/admission"
+	"kvd/internal/limit/memlimit"
 )
 
 // valueCache returns the size limit of the value cache, in bytes.

@@ -11,7 +11,7 @@ import (
 
 	"kvd/internal/backup/target"
 	"kvd/internal/config"
-	"kvd/internal/daemon/memlimit"
+	"kvd/internal/limit/memlimit"
 	"kvd/internal/testkit"
 )
 

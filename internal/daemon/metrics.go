@@ -11,11 +11,11 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"kvd/internal/api"
-	"kvd/internal/api/credential"
 	"kvd/internal/backup"
 	"kvd/internal/base/metric"
 	"kvd/internal/config"
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/credential"
+	"kvd/internal/health/symptom"
 	"kvd/internal/replica"
 	"kvd/internal/state"
 	"kvd/internal/state/member"

@@ -7,7 +7,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/symptom"
 	"kvd/internal/state/member"
 )
 

@@ -5,9 +5,9 @@ import (
 	"testing"
 
 	"kvd/internal/api"
-	"kvd/internal/daemon/memlimit"
+	"kvd/internal/bootstrap"
+	"kvd/internal/limit/memlimit"
 	"kvd/internal/replica"
-	"kvd/internal/replica/bootstrap"
 	"kvd/internal/replica/peer"
 	"kvd/internal/testkit"
 )

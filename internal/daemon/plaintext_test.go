@@ -11,8 +11,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"kvd/internal/bootstrap"
 	"kvd/internal/config"
-	"kvd/internal/replica/bootstrap"
 	"kvd/internal/state"
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"

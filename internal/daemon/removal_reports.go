@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"kvd/internal/base/clock"
-	"kvd/internal/replica/bootstrap"
+	"kvd/internal/bootstrap"
 	"kvd/internal/state/member"
 )
 

@@ -12,7 +12,7 @@ import (
 	"testing"
 	"time"
 
-	"kvd/internal/replica/bootstrap"
+	"kvd/internal/bootstrap"
 	"kvd/internal/state/member"
 	"kvd/internal/testkit"
 )

@@ -9,9 +9,9 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/api/credential"
 	"kvd/internal/base/clock"
 	"kvd/internal/config"
+	"kvd/internal/credential"
 	"kvd/internal/replica"
 	"kvd/internal/state"
 	"kvd/internal/state/auth"

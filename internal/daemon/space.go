@@ -12,7 +12,7 @@ import (
 
 	"kvd/internal/base/clock"
 	"kvd/internal/base/prose"
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/symptom"
 	"kvd/internal/replica/maintenance"
 	"kvd/internal/storage/datadir"
 	"kvd/internal/storage/store"

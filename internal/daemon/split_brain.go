@@ -16,10 +16,10 @@ import (
 
 	"kvd/internal/base/clock"
 	"kvd/internal/base/pemfile"
+	"kvd/internal/bootstrap"
 	"kvd/internal/config"
-	"kvd/internal/doctor/notice"
+	"kvd/internal/health/notice"
 	"kvd/internal/pki"
-	"kvd/internal/replica/bootstrap"
 	"kvd/internal/replica/maintenance"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"

@@ -20,7 +20,7 @@ import (
 
 	"kvd/internal/base/clock"
 	"kvd/internal/base/prose"
-	"kvd/internal/daemon/memlimit"
+	"kvd/internal/limit/memlimit"
 )
 
 const (

@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"kvd/internal/backup/ship"
-	"kvd/internal/daemon/memlimit"
+	"kvd/internal/limit/memlimit"
 	"kvd/internal/testkit"
 )
 

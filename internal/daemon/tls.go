@@ -22,7 +22,7 @@ import (
 	"kvd/internal/base/clock"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/config"
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/symptom"
 	"kvd/internal/pki"
 	"kvd/internal/pki/clientcert"
 	"kvd/internal/storage/datadir"

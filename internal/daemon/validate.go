@@ -17,11 +17,11 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"kvd/internal/api/credential"
 	"kvd/internal/backup"
+	"kvd/internal/bootstrap"
 	"kvd/internal/config"
+	"kvd/internal/credential"
 	"kvd/internal/pki"
-	"kvd/internal/replica/bootstrap"
 	"kvd/internal/storage/datadir"
 	"kvd/internal/storage/vfs"
 	"kvd/internal/transport/listen"

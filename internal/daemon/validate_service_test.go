@@ -8,7 +8,7 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"kvd/internal/daemon/memlimit"
+	"kvd/internal/limit/memlimit"
 	"kvd/internal/testkit"
 )
 

@@ -6,8 +6,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/cluster/quorum"
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/symptom"
+	"kvd/internal/state/quorum"
 )
 
 // cause identifies the finding that explains another finding. It matches the first warning or

@@ -4,8 +4,8 @@ import (
 	"cmp"
 	"fmt"
 
-	"kvd/internal/cluster/quorum"
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/symptom"
+	"kvd/internal/state/quorum"
 )
 
 // This file checks for members that respond, but write or deliver events slowly or not at all.

@@ -7,7 +7,7 @@ import (
 	"github.com/dustin/go-humanize"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/symptom"
 )
 
 // This file checks alarms, disk space and data consistency.

@@ -8,7 +8,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
-	"kvd/internal/doctor/notice"
+	"kvd/internal/health/notice"
 )
 
 func TestLearnerWithoutAHashIsNotReported(t *testing.T) {

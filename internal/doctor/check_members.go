@@ -11,8 +11,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/doctor/notice"
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/notice"
+	"kvd/internal/health/symptom"
 )
 
 // This file checks each member's availability, its own reports and its clock.

@@ -8,8 +8,8 @@ import (
 	"slices"
 	"strings"
 
-	"kvd/internal/cluster/quorum"
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/symptom"
+	"kvd/internal/state/quorum"
 	"kvd/internal/transport/localhost"
 )
 

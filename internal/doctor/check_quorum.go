@@ -6,8 +6,8 @@ import (
 
 	"github.com/dustin/go-humanize"
 
-	"kvd/internal/cluster/quorum"
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/symptom"
+	"kvd/internal/state/quorum"
 )
 
 // This file checks quorum and leadership, and whether the cluster serves requests in time.

@@ -10,7 +10,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/symptom"
 )
 
 // This file checks the members' settings, and that all members have the same member list.

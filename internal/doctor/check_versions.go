@@ -8,8 +8,8 @@ import (
 	"github.com/coreos/go-semver/semver"
 
 	"kvd/internal/base/etcdversion"
-	"kvd/internal/cluster/restart/rolling"
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/symptom"
+	"kvd/internal/replica/rolling"
 )
 
 // This file checks the members' versions and the progress of an upgrade.

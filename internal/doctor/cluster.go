@@ -9,7 +9,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/symptom"
 )
 
 // Cluster is the result of a survey: the state that each member reported, all at about the same

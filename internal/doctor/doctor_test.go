@@ -14,9 +14,9 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"kvd/internal/cluster/restart/rolling"
-	"kvd/internal/doctor/notice"
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/notice"
+	"kvd/internal/health/symptom"
+	"kvd/internal/replica/rolling"
 	"kvd/internal/testkit"
 )
 

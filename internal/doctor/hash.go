@@ -21,7 +21,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/base/clock"
-	"kvd/internal/cluster/kvhash"
+	"kvd/internal/state/kvhash"
 )
 
 // memberHash is the hash of a member's data up to a revision.

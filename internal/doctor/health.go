@@ -10,9 +10,9 @@ import (
 	"github.com/dustin/go-humanize/english"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
-	"kvd/internal/cluster/quorum"
-	"kvd/internal/cluster/restart/rolling"
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/symptom"
+	"kvd/internal/replica/rolling"
+	"kvd/internal/state/quorum"
 )
 
 // This file determines whether the cluster can write, and how many failures it tolerates.

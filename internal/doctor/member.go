@@ -7,8 +7,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/doctor/notice"
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/notice"
+	"kvd/internal/health/symptom"
 )
 
 // Member is the surveyed state of one member, which may be unreachable.

@@ -15,8 +15,8 @@ import (
 	"github.com/prometheus/common/expfmt"
 	"github.com/prometheus/common/model"
 
-	"kvd/internal/cluster/restart/rolling"
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/symptom"
+	"kvd/internal/replica/rolling"
 )
 
 // maxResponseBytes limits how much of a member's HTTP response is read.

@@ -14,7 +14,7 @@ import (
 	"go.uber.org/zap"
 
 	"kvd/internal/base/clock"
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/symptom"
 	"kvd/internal/testkit"
 	"kvd/internal/testkit/fakeetcd"
 )

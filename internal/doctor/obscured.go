@@ -10,7 +10,7 @@ import (
 
 	"github.com/dustin/go-humanize/english"
 
-	"kvd/internal/cluster/quorum"
+	"kvd/internal/state/quorum"
 )
 
 // This file distinguishes members that are down from "obscured" members, which may be running

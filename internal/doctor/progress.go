@@ -14,7 +14,7 @@ import (
 	"google.golang.org/protobuf/encoding/prototext"
 
 	"kvd/internal/base/clock"
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/symptom"
 )
 
 // A member that responds may still be unable to write, and in an idle cluster the member cannot

@@ -16,9 +16,9 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"kvd/internal/base/clock"
-	"kvd/internal/cluster/restart/rolling"
-	"kvd/internal/doctor/notice"
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/notice"
+	"kvd/internal/health/symptom"
+	"kvd/internal/replica/rolling"
 )
 
 // A member that has just started needs a short time to connect to its peers, so the survey polls

@@ -14,8 +14,8 @@ import (
 	"time"
 	"unicode"
 
-	"kvd/internal/cluster/quorum"
 	"kvd/internal/state/member"
+	"kvd/internal/state/quorum"
 )
 
 const (

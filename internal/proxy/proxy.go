@@ -22,8 +22,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/api/admission"
 	"kvd/internal/base/clock"
+	"kvd/internal/limit/admission"
 	"kvd/internal/proxy/leasing"
 	"kvd/internal/transport/listen"
 	"kvd/internal/transport/rpc"

@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"time"
 
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/symptom"
 )
 
 // Condition describes what impairs a member that is running. The zero value

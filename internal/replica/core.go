@@ -12,7 +12,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"go.etcd.io/raft/v3/tracker"
 
-	"kvd/internal/cluster/quorum"
+	"kvd/internal/state/quorum"
 )
 
 const (

@@ -15,7 +15,7 @@ import (
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/symptom"
 	"kvd/internal/state/lease"
 	"kvd/internal/state/member"
 	"kvd/internal/state/mvcc"

@@ -8,8 +8,8 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/cluster/quorum"
 	"kvd/internal/state/member"
+	"kvd/internal/state/quorum"
 )
 
 const (

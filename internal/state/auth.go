@@ -9,8 +9,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/api/credential"
 	"kvd/internal/base/wire"
+	"kvd/internal/credential"
 	"kvd/internal/state/auth"
 	"kvd/internal/state/lease"
 	"kvd/internal/state/mvcc"

@@ -7,8 +7,8 @@ import (
 	"go.etcd.io/etcd/api/v3/authpb"
 
 	"kvd/internal/api"
-	"kvd/internal/api/usage"
 	"kvd/internal/client/browse"
+	"kvd/internal/limit/usage"
 )
 
 // accessResponse lists the users and roles that the UI user may see.

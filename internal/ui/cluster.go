@@ -8,10 +8,10 @@ import (
 	"time"
 
 	"kvd/internal/api"
-	"kvd/internal/api/usage"
 	"kvd/internal/client/browse"
 	"kvd/internal/doctor"
-	"kvd/internal/doctor/notice"
+	"kvd/internal/health/notice"
+	"kvd/internal/limit/usage"
 	"kvd/internal/state/member"
 )
 

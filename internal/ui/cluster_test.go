@@ -7,7 +7,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/doctor"
-	"kvd/internal/doctor/notice"
+	"kvd/internal/health/notice"
 )
 
 func TestAMemberIsDescribedWithItsNotices(t *testing.T) {

@@ -14,11 +14,11 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/bootstrap"
 	"kvd/internal/client/certdir"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/pki/clientcert"
 	"kvd/internal/proxy"
-	"kvd/internal/replica/bootstrap"
 	"kvd/internal/state/lease"
 	"kvd/internal/state/member"
 	"kvd/internal/testkit"

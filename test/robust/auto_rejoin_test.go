@@ -13,7 +13,7 @@ import (
 	"syscall"
 	"testing"
 
-	"kvd/internal/cluster/autorejoin"
+	"kvd/internal/bootstrap/autorejoin"
 	"kvd/internal/pki"
 	"kvd/internal/pki/parentca"
 	"kvd/internal/testkit"

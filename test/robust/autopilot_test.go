@@ -14,8 +14,8 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"kvd/internal/bootstrap"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/replica/bootstrap"
 	"kvd/internal/state/member"
 	"kvd/internal/testkit"
 	"kvd/test/oracle"

@@ -14,8 +14,8 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/replica/bootstrap"
-	"kvd/internal/storage/offline"
+	"kvd/internal/bootstrap"
+	"kvd/internal/bootstrap/offline"
 	"kvd/internal/storage/wal"
 	"kvd/internal/testkit"
 	"kvd/test/oracle"

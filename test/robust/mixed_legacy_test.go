@@ -24,7 +24,7 @@ func TestKvdJoinsAClusterBootstrappedByEtcd35(t *testing.T) {
 		t.Run(leader, func(t *testing.T) {
 			t.Parallel()
 			dir := filepath.Join(t.TempDir(), "data")
-			began := os.DirFS(filepath.Join("..", "..", "internal", "storage", "offline", "testdata", "etcd-3.5"))
+			began := os.DirFS(filepath.Join("..", "..", "internal", "bootstrap", "offline", "testdata", "etcd-3.5"))
 			testkit.Must(t, os.CopyFS(dir, began))
 			c := oracle.StartCluster(t, binariesOf(t, leader), oracle.ClusterOptions{
 				Size: 1, Member: func(_ int, o *oracle.Options) { o.Name, o.DataDir = "n1", dir },

@@ -9,7 +9,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/api/usage"
+	"kvd/internal/limit/usage"
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )

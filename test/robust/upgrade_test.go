@@ -13,8 +13,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"kvd/internal/bootstrap"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/replica/bootstrap"
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )

@@ -12,7 +12,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/api/admission"
+	"kvd/internal/limit/admission"
 )
 
 var errBodyTooLarge = errors.New("the request body is too large; the limit is derived from max-request-bytes")

@@ -14,7 +14,7 @@ import (
 
 	"github.com/gorilla/websocket"
 
-	"kvd/internal/api/admission"
+	"kvd/internal/limit/admission"
 	"kvd/internal/testkit"
 )
 

@@ -9,7 +9,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/api/admission"
+	"kvd/internal/limit/admission"
 )
 
 // responseSent is a call option that tells the services when a response has been sent or abandoned.

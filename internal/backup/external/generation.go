@@ -17,8 +17,8 @@ import (
 
 	"kvd/internal/backup/restore"
 	"kvd/internal/backup/ship"
+	"kvd/internal/bootstrap/offline"
 	"kvd/internal/client/apiclient"
-	"kvd/internal/storage/offline"
 )
 
 // maxBuffered limits the size of the entries that are buffered in memory while the target is

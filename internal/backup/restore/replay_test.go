@@ -20,7 +20,7 @@ import (
 
 func TestReplayAppliesEntriesOfEtcd34And35(t *testing.T) {
 	var all []*raftpb.Entry
-	testkit.Must(t, wal.Dump(filepath.Join("..", "..", "storage", "offline", "testdata", "etcd-3.5", "member", "wal"), func(r wal.Record) error {
+	testkit.Must(t, wal.Dump(filepath.Join("..", "..", "bootstrap", "offline", "testdata", "etcd-3.5", "member", "wal"), func(r wal.Record) error {
 		if r.Kind == wal.KindEntry {
 			all = append(all, r.Entry)
 		}

@@ -10,7 +10,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"kvd/internal/api/usage"
+	"kvd/internal/limit/usage"
 )
 
 // RootName is the name of both the superuser and the role that has all permissions.

@@ -20,7 +20,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"kvd/internal/base/etcdversion"
-	"kvd/internal/cluster/restart/rolling"
+	"kvd/internal/replica/rolling"
 )
 
 // UnknownNameError means that an argument is neither a valid ID nor the name of a member. Its text

@@ -13,8 +13,8 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
-	"kvd/internal/api/usage"
 	"kvd/internal/base/clock"
+	"kvd/internal/limit/usage"
 )
 
 // ErrNoUsage means that the server does not implement the usage request.

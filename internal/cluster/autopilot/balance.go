@@ -5,10 +5,10 @@ import (
 	"slices"
 	"time"
 
-	"kvd/internal/cluster/quorum"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/doctor/notice"
+	"kvd/internal/health/notice"
 	"kvd/internal/state/member"
+	"kvd/internal/state/quorum"
 )
 
 // balancer decides when to transfer leadership to a voter with a higher priority. Every member

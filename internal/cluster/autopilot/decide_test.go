@@ -9,9 +9,9 @@ import (
 	"time"
 
 	"kvd/internal/cluster/replace"
-	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/doctor/notice"
+	"kvd/internal/health/notice"
+	"kvd/internal/replica/rolling"
 	"kvd/internal/state/member"
 	"kvd/internal/testkit"
 )

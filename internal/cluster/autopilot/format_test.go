@@ -7,9 +7,9 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/replica"
+	"kvd/internal/replica/rolling"
 	"kvd/internal/state"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/store"

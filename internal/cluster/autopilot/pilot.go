@@ -11,7 +11,7 @@ import (
 	"kvd/internal/base/clock"
 	"kvd/internal/cluster/replace"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/doctor/notice"
+	"kvd/internal/health/notice"
 	"kvd/internal/replica"
 	"kvd/internal/state/member"
 )

@@ -10,8 +10,8 @@ import (
 
 	"kvd/internal/base/atomicfile"
 	"kvd/internal/base/bounded"
-	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/cluster/survey"
+	"kvd/internal/replica/rolling"
 	"kvd/internal/state/member"
 )
 

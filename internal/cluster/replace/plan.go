@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"kvd/internal/cluster/survey"
-	"kvd/internal/doctor/notice"
+	"kvd/internal/health/notice"
 	"kvd/internal/state/member"
 )
 

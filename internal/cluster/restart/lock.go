@@ -8,8 +8,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/cluster/survey"
+	"kvd/internal/replica/rolling"
 	"kvd/internal/state"
 	"kvd/internal/state/lease"
 )

@@ -7,11 +7,11 @@ import (
 	"strings"
 	"time"
 
-	"kvd/internal/cluster/quorum"
-	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/symptom"
+	"kvd/internal/replica/rolling"
 	"kvd/internal/state/member"
+	"kvd/internal/state/quorum"
 )
 
 const (

@@ -16,8 +16,8 @@ import (
 
 	"kvd/internal/base/clock"
 	"kvd/internal/base/metric"
-	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/cluster/survey"
+	"kvd/internal/replica/rolling"
 	"kvd/internal/state"
 	"kvd/internal/state/lease"
 	"kvd/internal/state/member"

@@ -16,10 +16,10 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/base/clock"
-	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/symptom"
 	"kvd/internal/replica"
+	"kvd/internal/replica/rolling"
 	"kvd/internal/state"
 	"kvd/internal/state/lease"
 	"kvd/internal/state/member"

@@ -15,10 +15,10 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/cluster/quorum"
-	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/replica/peer"
+	"kvd/internal/replica/rolling"
 	"kvd/internal/state/member"
+	"kvd/internal/state/quorum"
 )
 
 // DefaultPriority is the default of leader-priority. It is also the priority of a member that runs etcd.

@@ -13,8 +13,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"kvd/internal/base/bounded"
+	"kvd/internal/bootstrap"
 	"kvd/internal/config"
-	"kvd/internal/replica/bootstrap"
 	"kvd/internal/storage/datadir"
 	"kvd/internal/storage/vfs"
 	"kvd/internal/storage/wal"

@@ -17,8 +17,8 @@ import (
 
 	"kvd/internal/base/bounded"
 	"kvd/internal/base/shell"
+	"kvd/internal/bootstrap"
 	"kvd/internal/config"
-	"kvd/internal/replica/bootstrap"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/datadir"
 	"kvd/internal/storage/wal"

@@ -14,8 +14,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"kvd/internal/bootstrap"
 	"kvd/internal/config"
-	"kvd/internal/replica/bootstrap"
 	"kvd/internal/storage/datadir"
 	"kvd/internal/storage/wal"
 	"kvd/internal/testkit"

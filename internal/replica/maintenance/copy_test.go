@@ -16,7 +16,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/base/clock"
-	"kvd/internal/doctor/notice"
+	"kvd/internal/health/notice"
 	"kvd/internal/state"
 	"kvd/internal/state/member"
 	"kvd/internal/state/mvcc"

@@ -12,7 +12,7 @@ import (
 
 	"kvd/internal/base/clock"
 	"kvd/internal/base/metric"
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/symptom"
 	"kvd/internal/state"
 	"kvd/internal/state/member"
 	"kvd/internal/state/mvcc"

@@ -24,7 +24,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"kvd/internal/doctor/notice"
+	"kvd/internal/health/notice"
 	"kvd/internal/replica"
 	"kvd/internal/state"
 	"kvd/internal/state/lease"

@@ -3,7 +3,7 @@ package maintenance
 import (
 	"sync/atomic"
 
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/symptom"
 	"kvd/internal/state"
 )
 

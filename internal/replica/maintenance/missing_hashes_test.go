@@ -9,7 +9,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/symptom"
 	"kvd/internal/state"
 	"kvd/internal/testkit"
 )

@@ -20,7 +20,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/base/clock"
-	"kvd/internal/cluster/kvhash"
+	"kvd/internal/state/kvhash"
 	"kvd/internal/state/lease"
 	"kvd/internal/state/member"
 	"kvd/internal/state/mvcc"

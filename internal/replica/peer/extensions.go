@@ -10,7 +10,7 @@ import (
 	"strconv"
 	"strings"
 
-	"kvd/internal/cluster/restart/rolling"
+	"kvd/internal/replica/rolling"
 	"kvd/internal/state/lease"
 	"kvd/internal/state/member"
 )

@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"kvd/internal/daemon/logging"
+	"kvd/internal/logging"
 	"kvd/internal/state/member"
 )
 

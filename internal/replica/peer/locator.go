@@ -17,7 +17,7 @@ import (
 	"kvd/internal/base/atomicfile"
 	"kvd/internal/base/bounded"
 	"kvd/internal/base/clock"
-	"kvd/internal/doctor/notice"
+	"kvd/internal/health/notice"
 	"kvd/internal/replica/peer/address"
 	"kvd/internal/state/member"
 )

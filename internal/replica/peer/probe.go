@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"kvd/internal/base/clock"
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/symptom"
 	"kvd/internal/state/member"
 )
 

@@ -18,7 +18,7 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/doctor/symptom"
+	"kvd/internal/health/symptom"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"

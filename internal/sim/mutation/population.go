@@ -23,7 +23,7 @@ const modulePrefix = "kvd/"
 
 // SafetyCritical returns the directories of the packages from which mutants are drawn.
 func SafetyCritical() []string {
-	return strings.Fields(`internal/base/atomicfile internal/cluster/quorum
+	return strings.Fields(`internal/base/atomicfile internal/state/quorum
 		internal/storage/vfs internal/storage/datadir internal/storage/wal internal/storage/store
 		internal/state/auth internal/state/lease internal/state/member internal/state/mvcc internal/state internal/state/watch
 		internal/replica internal/cluster/restart`)

@@ -21,8 +21,8 @@ const (
 
 // Dependents returns the directories of packages whose tests use the safety-critical code and are cheap.
 func Dependents() []string {
-	return strings.Fields(`internal/replica/bootstrap internal/storage/offline internal/api internal/replica/maintenance
-		internal/cluster/survey internal/cluster/replace internal/cluster/provision`)
+	return strings.Fields(`internal/bootstrap internal/bootstrap/offline internal/api internal/replica/maintenance
+		internal/cluster/survey internal/cluster/replace internal/provision`)
 }
 
 // unitTests runs mutants against the unit tests that reach them.

@@ -7,7 +7,7 @@ import (
 	"go.etcd.io/etcd/api/v3/authpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/api/usage"
+	"kvd/internal/limit/usage"
 	"kvd/internal/storage/store"
 )
 

@@ -16,7 +16,7 @@ import (
 	"strings"
 	"time"
 
-	"kvd/internal/cluster/quorum"
+	"kvd/internal/state/quorum"
 )
 
 // ID identifies a member for the lifetime of the cluster. Zero means no member.

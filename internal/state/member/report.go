@@ -3,7 +3,7 @@ package member
 import (
 	"slices"
 
-	"kvd/internal/cluster/kvhash"
+	"kvd/internal/state/kvhash"
 )
 
 // Report is another member's description of its cluster.

@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"time"
 
-	"kvd/internal/cluster/quorum"
+	"kvd/internal/state/quorum"
 )
 
 // Errors for changes that are rejected before they are proposed. Unlike the errors of Validate,

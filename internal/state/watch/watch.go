@@ -21,8 +21,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"kvd/internal/api/admission"
 	"kvd/internal/base/metric"
+	"kvd/internal/limit/admission"
 	"kvd/internal/state/mvcc"
 	"kvd/internal/state/watch/eager"
 )

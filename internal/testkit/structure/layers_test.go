@@ -18,12 +18,12 @@ type layer struct {
 
 // layers lists the lowest layer first. Directories group packages by subject, so one directory can span several layers.
 var layers = []layer{
-	{"utilities", `api/admission api/apierror api/usage base/atomicfile base/clock < systemd base/etcdversion base/invariant base/metric base/prefetch
+	{"utilities", `limit/admission api/apierror limit/usage base/atomicfile base/clock < systemd base/etcdversion base/invariant base/metric base/prefetch
 		base/prose base/roff base/table base/bounded < base/textfile < base/pemfile < base/terminal < base/shell < base/terminal/progress
 		base/bytesize base/threshold base/userpath base/wire
-		cluster/kvhash cluster/procedure cluster/quorum doctor/notice doctor/symptom storage/entries storage/vfs
+		state/kvhash cluster/procedure state/quorum health/notice health/symptom storage/entries storage/vfs
 		backup/keyhistory cluster/hoststate pki/clientcert state/watch/eager transport/localhost transport/srv`},
-	{"I/O", `api/credential cluster/restart/rolling daemon/logging daemon/memlimit storage/datadir storage/store storage/wal
+	{"I/O", `credential replica/rolling logging limit/memlimit storage/datadir storage/store storage/wal
 		transport/httpproxy transport/listen transport/http2 < transport/rpc`},
 	{"model", `state/auth state/lease state/member state/mvcc`},
 	{"state", `state`},
@@ -33,12 +33,12 @@ var layers = []layer{
 		backup/target < backup < backup/restore < backup/ship
 		pki/parentca < pki/adminclient < pki < pki/admin
 		proxy/keyrange < proxy/leasing < proxy proxy/tcpproxy`},
-	{"startup and clients", `doctor < client/apiclient < client/apiclient/memberlist client/browse < client/keys replica/bootstrap`},
-	{"tools", `backup/restore/putback base/manual cluster/autorejoin config/etcdconfig < config doctor/support storage/offline ui
+	{"startup and clients", `doctor < client/apiclient < client/apiclient/memberlist client/browse < client/keys bootstrap`},
+	{"tools", `backup/restore/putback base/manual bootstrap/autorejoin config/etcdconfig < config client/support bootstrap/offline ui
 		client/certdir client/loadtest client/mirror client/snapshotfile
 		client/subprocess client/txnsyntax`},
-	{"assembly", `backup/external cluster/survey/remote daemon/record < daemon systemd/units`},
-	{"provisioning", `cluster/provision cluster/takeover`},
+	{"assembly", `backup/external provision/remote daemon/record < daemon provision/units`},
+	{"provisioning", `provision provision/takeover`},
 }
 
 // pureLayers must be deterministic, so they must not import any of the impure packages.

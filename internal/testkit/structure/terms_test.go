@@ -139,7 +139,7 @@ func TestTheManualUsesNoRetiredTerms(t *testing.T) {
 // unlistedSources are the sources whose paths are not files that kvd keeps: they belong to the kernel, to etcd, to a
 // support bundle or to the build.
 var unlistedSources = regexp.MustCompile(
-	`^internal/(sim|testkit|daemon/memlimit|doctor/support|config/etcdconfig)/|takeover/process\.go|^cmd/kvd/help\.go`)
+	`^internal/(sim|testkit|limit/memlimit|client/support|config/etcdconfig)/|takeover/process\.go|^cmd/kvd/help\.go`)
 
 // unlistedNames belong to other programs, or to files within a listed temporary directory.
 var unlistedNames = strings.Fields("comm etcd fstab private multi-user.target.wants sockets.target.wants backup.sock data reader.db socket")

@@ -14,7 +14,7 @@ import (
 	"golang.org/x/net/http2/hpack"
 	"google.golang.org/grpc/mem"
 
-	"kvd/internal/api/admission"
+	"kvd/internal/limit/admission"
 )
 
 // blob responds with the number of bytes that its path specifies, or with none if the response is

@@ -21,7 +21,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/test/bufconn"
 
-	"kvd/internal/api/admission"
+	"kvd/internal/limit/admission"
 	"kvd/internal/testkit"
 )
 

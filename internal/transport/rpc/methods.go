@@ -5,9 +5,9 @@ import (
 	"maps"
 	"strings"
 
-	"kvd/internal/api/admission"
-	"kvd/internal/api/usage"
 	"kvd/internal/base/etcdversion"
+	"kvd/internal/limit/admission"
+	"kvd/internal/limit/usage"
 )
 
 // The full method names of the RPCs, as they appear on the wire.

@@ -12,7 +12,7 @@ import (
 	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/api/admission"
+	"kvd/internal/limit/admission"
 	"kvd/internal/transport/http2"
 )
 

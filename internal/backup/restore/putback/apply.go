@@ -15,10 +15,10 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/api/usage"
 	"kvd/internal/backup/restore"
 	"kvd/internal/base/clock"
 	"kvd/internal/client/keys"
+	"kvd/internal/limit/usage"
 )
 
 // txnKeys and txnBytes are the initial limits on the size of a transaction. They are within the

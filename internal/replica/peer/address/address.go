@@ -13,7 +13,7 @@ import (
 	"strings"
 	"time"
 
-	"kvd/internal/doctor/notice"
+	"kvd/internal/health/notice"
 	"kvd/internal/state/member"
 	"kvd/internal/transport/localhost"
 )

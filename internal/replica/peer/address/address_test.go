@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"kvd/internal/doctor/notice"
+	"kvd/internal/health/notice"
 	"kvd/internal/state/member"
 )
 

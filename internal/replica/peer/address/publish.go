@@ -6,7 +6,7 @@ import (
 	"strings"
 	"time"
 
-	"kvd/internal/doctor/notice"
+	"kvd/internal/health/notice"
 	"kvd/internal/state/member"
 )
 
