@@ -35,7 +35,7 @@ func TestCodeStaysWithinSizeLimits(t *testing.T) {
 		}
 		measure(t, source, packages[source.dir])
 	}
-	if len(packages) < len(layers) {
+	if len(packages) < 50 {
 		t.Fatalf("only %d packages were found", len(packages))
 	}
 	for dir, s := range packages {
