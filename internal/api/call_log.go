@@ -106,7 +106,7 @@ func (m *method) logAttrs(ctx context.Context, request any, err error) []slog.At
 	if s := spans(request, branch); s != "" {
 		all = append(all, slog.String("span", s))
 	}
-	all = append(all, slog.String("code", status.Code(err).String()))
+	all = append(all, slog.String("code", codeOf(err).String()))
 	if branch != "" {
 		all = append(all, slog.String("branch", branch))
 	}

@@ -1,6 +1,7 @@
 package api
 
 import (
+	"context"
 	"fmt"
 	"log/slog"
 	"os"
@@ -102,5 +103,12 @@ func TestPollIsAuditedAgainAfterAPause(t *testing.T) {
 		if got := polls.repeats(poll{user: "alice"}, now); got != step.repeats {
 			t.Errorf("step %d: repeats = %v", i, got)
 		}
+	}
+}
+
+func TestTheLogNamesTheCodeOfAnAbandonedCall(t *testing.T) {
+	for err, want := range map[error]string{nil: "OK", context.Canceled: "Canceled", context.DeadlineExceeded: "DeadlineExceeded"} {
+		attrs := (&method{}).logAttrs(t.Context(), &pb.DefragmentRequest{}, err)
+		testkit.Contains(t, fmt.Sprint(attrs), "code="+want)
 	}
 }

@@ -148,3 +148,11 @@ func withoutCode(err error) error {
 	}
 	return status.Error(codes.Unknown, status.Convert(toStatus(err)).Message())
 }
+
+// codeOf returns the code under which the metrics and the log record the result of a call.
+func codeOf(err error) codes.Code {
+	if code := status.Code(err); code != codes.Unknown {
+		return code
+	}
+	return status.FromContextError(err).Code()
+}

@@ -208,14 +208,9 @@ type methodCounters struct {
 
 // done counts a completed RPC.
 func (c *methodCounters) done(err error, began time.Time) {
-	code := codes.OK
-	if err != nil {
-		if code = status.Code(err); code == codes.Unknown {
-			code = status.FromContextError(err).Code()
-		}
-		if int(code) >= len(c.codes) {
-			code = codes.Unknown
-		}
+	code := codeOf(err)
+	if int(code) >= len(c.codes) {
+		code = codes.Unknown
 	}
 	c.codes[code].Add(1)
 	if c.handling != nil {
