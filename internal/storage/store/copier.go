@@ -76,8 +76,8 @@ func (c *copier) copyAll(file *os.File) (err error) {
 func (c *copier) bucket(b *fileBuilder, name Bucket) (value []byte, err error) {
 	t := bucketBuilder{file: b}
 	if !slices.Contains(c.skipRows, name) {
-		// Unlike a bbolt cursor, Scan reads ahead if the file is not cached.
-		c.from.Scan(name, nil, nil, func(key, value []byte) bool {
+		// Unlike a bbolt cursor, a scan reads ahead if the file is not cached.
+		c.from.scanWhole(name, func(key, value []byte) bool {
 			if err = c.visitRow(name, key, value); err == nil {
 				err = t.put(pageRow{key: key, value: value})
 			}
@@ -194,6 +194,7 @@ func (c *copier) inTransaction(name Bucket, fill func(to *bolt.Bucket, full func
 }
 
 func (c *copier) copyRow(to *bolt.Bucket, name Bucket, key, value []byte) error {
+	c.from.willRead(value)
 	if err := c.visitRow(name, key, value); err != nil {
 		return err
 	}

@@ -63,7 +63,7 @@ func hashBucket(
 	h hash.Hash32, bucket string, r *fileReader, skip func(string, []byte) bool, visit func(Bucket, []byte, []byte) error,
 ) (err error) {
 	h.Write([]byte(bucket))
-	r.Scan(Bucket(bucket), nil, nil, func(key, value []byte) bool {
+	r.scanWhole(Bucket(bucket), func(key, value []byte) bool {
 		if !skip(bucket, key) {
 			h.Write(key)
 			h.Write(value)

@@ -73,7 +73,7 @@ func (p *Packed) build(pages *pageStream) (err error) {
 
 func (p *Packed) buildBucket(b *fileBuilder, name Bucket) (value []byte, err error) {
 	t := bucketBuilder{file: b}
-	p.copy.Scan(name, nil, nil, func(key, value []byte) bool {
+	p.copy.reader.scanWhole(name, func(key, value []byte) bool {
 		switch {
 		case value == nil:
 			err = formatErrorf("row %x is a nested bucket", key)

@@ -57,10 +57,8 @@ func (r *fileReader) noteRow(key, value []byte) {
 // readAhead asks the kernel to read the next part of the file if the rows from firstKey to lastKey,
 // which have the given total size, are contiguous, as appended rows are.
 func (r *fileReader) readAhead(firstKey, lastKey []byte, size int) {
-	data := r.handle.db.Info().Data
-	offsetOf := func(key []byte) int { return int(uintptr(unsafe.Pointer(unsafe.SliceData(key))) - data) }
-	first := offsetOf(firstKey)
-	last := offsetOf(lastKey)
+	first := r.offsetOf(firstKey)
+	last := r.offsetOf(lastKey)
 	next := (last/readAheadBytes + 1) * readAheadBytes
 	contiguous := first >= 0 && last >= first && last-first <= readAheadSpread*size
 	if !contiguous || next == r.readAheadOffset || int64(next) >= r.tx.Size() {
@@ -68,6 +66,28 @@ func (r *fileReader) readAhead(firstKey, lastKey []byte, size int) {
 	}
 	r.readAheadOffset = next
 	r.willNeed(int64(next), int64(next+readAheadBytes))
+}
+
+// willRead asks the kernel to read a large value at once. Reading ahead of its row does not cover the
+// value's own pages. The value must be a slice that bbolt returned.
+func (r *fileReader) willRead(value []byte) {
+	if len(value) >= groupBytes {
+		offset := r.offsetOf(value)
+		r.willNeed(int64(offset), int64(offset+len(value)))
+	}
+}
+
+// scanWhole visits all rows of a bucket, for a caller that reads every byte of them.
+func (r *fileReader) scanWhole(bucket Bucket, visit func(key, value []byte) bool) {
+	r.Scan(bucket, nil, nil, func(key, value []byte) bool {
+		r.willRead(value)
+		return visit(key, value)
+	})
+}
+
+// offsetOf returns the position in the file of a slice that bbolt returned.
+func (r *fileReader) offsetOf(b []byte) int {
+	return int(uintptr(unsafe.Pointer(unsafe.SliceData(b))) - r.handle.db.Info().Data)
 }
 
 // willNeed asks the kernel to read the file between two offsets. It does not wait for the disk.

@@ -93,6 +93,7 @@ func (r *fileReader) Value(bucket Bucket, key []byte) []byte {
 	if !bytes.Equal(found, key) {
 		return nil
 	}
+	r.willRead(value)
 	r.noteRow(found, value)
 	return value
 }

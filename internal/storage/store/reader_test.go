@@ -125,6 +125,32 @@ func TestDefragmentOfUncachedFileReadsAhead(t *testing.T) {
 	wantFewWaits(t, func(f *File) { testkit.Must(t, f.Defragment(t.Context())) })
 }
 
+func TestLargeValuesOfAnUncachedFileAreReadAtOnce(t *testing.T) {
+	const rows, valueBytes = 20, 250 << 10
+	for name, read := range map[string]func(*File){
+		"defragmentation": func(f *File) { testkit.Must(t, f.Defragment(t.Context())) },
+		"lookups": func(f *File) {
+			r := testkit.Value(f.Read())(t)
+			defer r.Close()
+			for i := range rows {
+				if n := bytes.Count(r.Value(Key, revision(i)), []byte{0}); n != valueBytes {
+					t.Errorf("row %d has %d bytes", i, n)
+				}
+			}
+		},
+	} {
+		f := open(t, filepath.Join(t.TempDir(), "db"))
+		var b Batch
+		for i := range rows {
+			b.Put(Key, revision(i), make([]byte, valueBytes))
+		}
+		testkit.Must(t, f.Commit(ConsistentIndex{Index: 1, Term: 1}, &b))
+		if waits, pages := waitsOfUncached(t, f, read), int64(rows*valueBytes/os.Getpagesize()); waits > pages/4 {
+			t.Errorf("%s: a wait at %d of %d pages", name, waits, pages)
+		}
+	}
+}
+
 func TestLookupsOfAdjacentRowsReadAhead(t *testing.T) {
 	const rangeRows = 256 // a range read reopens its reader at this interval
 	wantFewWaits(t, func(f *File) {
