@@ -193,7 +193,7 @@ func (c *command) act(ctx context.Context, p hostPlan) error {
 		return procedure.ErrChanged
 	}
 	if !c.isReset {
-		if err := p.setup.closeIdleSockets(ctx); err != nil {
+		if err := p.setup.supervisor.closeIdleSockets(ctx, p.setup.member); err != nil {
 			return err
 		}
 	}

@@ -38,9 +38,6 @@ func (o *Options) lacksDefaultFile() bool {
 	return o.ConfigFile == config.DefaultFile && errors.Is(err, fs.ErrNotExist)
 }
 
-// lacksService reports whether there can be no unit that runs the member.
-func (o *Options) lacksService() bool { return o.ConfigFile == "" || !hasSystemctl() }
-
 func hasSystemctl() bool {
 	_, err := exec.LookPath("systemctl")
 	return !errors.Is(err, exec.ErrNotFound)
@@ -58,14 +55,6 @@ func (o *Options) getenv(name string) string {
 // errNoConfigFile means that a command has to change settings, but has no file for them.
 var errNoConfigFile = errors.New("this command has to write the member's settings, but there is no configuration file; " +
 	"name a writable one with --config-file, or set the member's name and URLs in KVD_ variables, as the container guide shows")
-
-// startAdvice returns the command that starts the member, in parentheses after a space, or "" if it is unknown.
-func (s setup) startAdvice() string {
-	if s.options.lacksService() {
-		return ""
-	}
-	return " (systemctl start " + s.service.unit + ")"
-}
 
 // askForStartAndRejoin ends a recovery without a configuration file. It cannot rely on a second run for the
 // next steps, because the member may have no local socket.

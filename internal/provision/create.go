@@ -176,7 +176,7 @@ func (c creation) act(ctx context.Context) error {
 	if err := c.install(ctx, first); err != nil {
 		return err
 	}
-	if c.options.NoStart && (c.config.stale || !c.isServing()) {
+	if c.supervisor.isManual() && (c.config.stale || !c.isServing()) {
 		c.askForStart()
 		return nil
 	}

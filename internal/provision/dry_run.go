@@ -60,17 +60,8 @@ func (s setup) hasCertificates() bool {
 // startSteps returns the steps that write the settings and start the member.
 func (s setup) startSteps(ctx context.Context) (remaining steps) {
 	remaining.add(s.config.hasChanges(), "write the settings")
-	if s.options.NoStart {
-		remaining.add(s.config.stale || !s.isServing(), "ask you to start the member")
-		return remaining
-	}
-	remaining.add(s.service.isDisabled(ctx), "enable the service "+s.service.unit)
-	remaining.add(!s.member.isRunning(), "start the service "+s.service.unit)
-	remaining.add(s.needsRestart(), restartStep)
-	return remaining
+	return append(remaining, s.supervisor.startSteps(ctx, s)...)
 }
-
-const restartStep = "restart the member, once it holds the restart lock"
 
 func (c creation) remainingSteps(ctx context.Context) (remaining steps) {
 	o := c.options
@@ -130,7 +121,6 @@ func (m *migration) remainingSteps(ctx context.Context, endpoint string, needsCe
 	remaining.add(needsRestart && endpoint == caEndpoint, "create the cluster's CA")
 	remaining.add(needsRestart || needsCertificates, "install certificates from the built-in CA")
 	remaining.add(m.config.hasChanges(), "write the settings")
-	remaining.add(needsRestart && m.options.NoStart, "ask you to restart the member")
-	remaining.add(needsRestart && !m.options.NoStart, restartStep)
+	remaining.add(needsRestart, m.wording.restartStep)
 	return remaining
 }

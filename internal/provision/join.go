@@ -125,7 +125,7 @@ func (j *join) verify(ctx context.Context) error {
 	}
 	// Print this warning last, because users read the last lines.
 	defer j.warnAboutBackup(j.response.Settings)
-	if j.options.NoStart && (j.config.stale || !j.member.isRunning()) {
+	if j.supervisor.isManual() && (j.config.stale || !j.member.isRunning()) {
 		j.askForStart()
 		return nil
 	}
@@ -222,14 +222,7 @@ func (j *join) prepare(ctx context.Context) error {
 	hasLostKey := j.hasData() && j.usesBuiltinCA() && !j.data.hasKey()
 	if hasLostKey && j.member.isRunning() {
 		// The running member would still present the lost key when the cluster connects back.
-		if j.options.NoStart {
-			return fmt.Errorf("%s is missing, but the running member still uses that key; "+
-				"stop the member and run this command again", j.data.tlsPath(pki.KeyFile))
-		}
-		if err := j.awaitRestartLock(ctx); err != nil {
-			return err
-		}
-		if err := j.service.stop(ctx); err != nil {
+		if err := j.supervisor.stopForLostKey(ctx, j.setup); err != nil {
 			return err
 		}
 	}
@@ -316,10 +309,10 @@ func (j *join) install(ctx context.Context, response *pki.JoinResponse) error {
 // stopWaitingService stops a service that runs without data, as it does while auto-rejoin waits. That
 // process would otherwise become the new member with the settings that it has read at its start.
 func (j *join) stopWaitingService(ctx context.Context) error {
-	if j.options.NoStart || j.hasData() || !slices.Contains([]string{"activating", "active"}, j.service.state(ctx)) {
+	if j.hasData() || !slices.Contains([]string{"activating", "active"}, j.supervisor.state(ctx)) {
 		return nil
 	}
-	return j.service.stopWithSockets(ctx)
+	return j.supervisor.stop(ctx)
 }
 
 // store writes the certificates and, for a member without data, the rejoin file that directs its

@@ -279,7 +279,7 @@ func (j *join) whyDamaged(ctx context.Context) string {
 	switch {
 	// A connection alone does not show that the member runs, because the socket units accept
 	// connections even while the member fails at every start.
-	case j.member.isRunning() && (j.options.NoStart || j.service.state(ctx) != "activating"):
+	case j.member.isRunning() && j.supervisor.state(ctx) != "activating":
 		return ""
 	case j.options.mode == modeRejoin:
 		return "the member is to be replaced"

@@ -86,7 +86,7 @@ func (j *join) checkReplacement(d decision) error {
 	case p.ReplacesVoter && j.options.Spare:
 		return fmt.Errorf("nothing was changed: %s at %s is a voter, and the cluster would lose that vote if a spare replaced it; "+
 			"omit --spare to take its place, or choose a different --name", j.options.Name, strings.Join(p.ReplacesAt, ", "))
-	case d.discards && j.options.NoStart && f.isRunning:
+	case d.discards && j.supervisor.isManual() && f.isRunning:
 		return fmt.Errorf("this host's data must be moved aside, because %s; stop the member and run this command again", j.whyUnusable())
 	}
 	return nil
@@ -136,7 +136,7 @@ func (j *join) errOccupied(what, pronoun string) error {
 func (j *join) draft(ctx context.Context, d decision) (task, []error) {
 	p := j.facts.preview
 	isReplaceable := p != nil && j.hasData() && p.Replaces == j.data.member && p.Obstacle == ""
-	j.mustServe = isReplaceable && !j.options.NoStart && (d.route != routeReplace || j.hasFailed)
+	j.mustServe = isReplaceable && !j.supervisor.isManual() && (d.route != routeReplace || j.hasFailed)
 	switch d.route {
 	case routeReplace:
 		return j.task(), j.planReplacement(ctx)

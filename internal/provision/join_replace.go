@@ -31,9 +31,7 @@ func (j *join) showReplacement() {
 	}
 	j.Printf("To join this host as a new member, this command will:")
 	if r.reason != "" {
-		if !j.options.NoStart {
-			j.Printf("  - stop the service %s and its socket units", j.service.unit)
-		}
+		j.supervisor.announce("  - stop the service %s and its socket units", j.service.unit)
 		j.Printf("  - move the member's data and certificates aside to %s…, because %s",
 			filepath.Join(j.data.path, bootstrap.AsidePrefix), r.reason)
 	}
@@ -48,10 +46,8 @@ func (j *join) clearData(ctx context.Context) error {
 	if j.replacement == nil || j.replacement.reason == "" {
 		return nil
 	}
-	if !j.options.NoStart {
-		if err := j.service.stopWithSockets(ctx); err != nil {
-			return err
-		}
+	if err := j.supervisor.stop(ctx); err != nil {
+		return err
 	}
 	if err := j.setAside(j.data.certificates()...); err != nil || j.replacement.key == nil {
 		return err
@@ -65,7 +61,7 @@ func (j *join) needsReplacement(ctx context.Context) bool {
 	if j.config.Healing.AutoRejoin && autorejoin.HasRejectedData(j.data.path) {
 		return true
 	}
-	return !j.options.NoStart && j.service.needsReplacement(ctx)
+	return j.supervisor.needsReplacement(ctx)
 }
 
 // awaitServing waits until the member serves a linearizable read. It fails when the member has given up.

@@ -140,15 +140,14 @@ func (j *join) allowBackup(ctx context.Context) error {
 	targets := j.config.planned[at]
 	dirs := backupDirs(targets)
 	j.inheritsBucket = len(dirs) < len(strings.Split(targets.Value, ","))
-	service, packaged := units.ServiceOf(j.config.path)
-	switch {
-	case dirs == nil:
-	case packaged && !j.options.NoStart:
-		return service.AllowBackupDirs(ctx, dirs)
-	default:
+	if dirs == nil {
+		return nil
+	}
+	attempted, err := j.supervisor.allowBackupDirs(ctx, dirs)
+	if !attempted {
 		j.Printf("The member must be able to write to %s. A systemd unit needs ReadWritePaths= for that.", strings.Join(dirs, " and "))
 	}
-	return nil
+	return err
 }
 
 // warnAboutBackup warns if the backup may stop when leadership moves to or from this host. shared holds the settings of

@@ -250,7 +250,7 @@ func (m *migration) install(signed *pki.Certificates) error {
 // checkRestart fails early, before anything is changed, if the migration would have to restart the
 // member while another member is down.
 func (m *migration) checkRestart(ctx context.Context, path string) error {
-	if m.options.NoStart || m.member.hasEndpoint(ctx, path) {
+	if m.supervisor.isManual() || m.member.hasEndpoint(ctx, path) {
 		return nil
 	}
 	all, err := m.member.knownMembers(ctx)
@@ -269,21 +269,13 @@ func (m *migration) restart(ctx context.Context, path string) (done bool, err er
 	if m.member.hasEndpoint(ctx, path) {
 		return true, nil
 	}
-	if m.options.NoStart {
-		m.Printf("Restart the member now, and run this command once more.")
-		return false, nil
-	}
-	if err := m.awaitRestartLock(ctx); err != nil {
-		return false, withRepeatHint(err)
-	}
-	m.Printf("Restarting the service.")
 	limit := startTimeout
 	if m.expired {
 		limit = quorumTimeout
 	}
-	err = m.service.await(ctx, limit, "restart")
+	attempted, err := m.supervisor.restart(ctx, m.setup, limit)
 	awaitsQuorum := m.expired && errors.Is(err, errStarting)
-	if err != nil && !awaitsQuorum {
+	if !attempted || (err != nil && !awaitsQuorum) {
 		return false, err
 	}
 	if !m.member.hasEndpoint(ctx, path) {

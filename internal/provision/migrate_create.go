@@ -145,7 +145,7 @@ func (m *migration) reissue(ctx context.Context) error {
 	if err := m.install(signed); err != nil {
 		return err
 	}
-	if m.options.NoStart {
+	if m.supervisor.isManual() {
 		m.askForStart()
 		return nil
 	}

@@ -67,11 +67,13 @@ func (p *Plan) Close() { p.data.close() }
 // and all copies share the state behind its pointers.
 type setup struct {
 	Console
-	options *Options
-	config  *configFile
-	data    *dataDirectory
-	service service
-	member  localMember
+	options    *Options
+	config     *configFile
+	data       *dataDirectory
+	service    service
+	supervisor supervisor
+	wording    wording
+	member     localMember
 }
 
 // An action makes the changes that planning has decided on.
@@ -80,10 +82,8 @@ type action func(context.Context) error
 // inspect reads the configuration and the data directory. The caller must close the data directory
 // even if inspect fails.
 func inspect(o *Options, c Console) (setup, error) {
-	s := setup{
-		Console: c, options: o,
-		config: &configFile{path: o.ConfigFile, environ: o.Environ}, data: &dataDirectory{}, service: newService(o),
-	}
+	s := setup{Console: c, options: o, config: &configFile{path: o.ConfigFile, environ: o.Environ}, data: &dataDirectory{}}
+	s.chooseSupervisor()
 	if err := s.config.load(); err != nil {
 		if o.lacksDefaultFile() {
 			err = errors.Join(err, errNoConfigFile)
@@ -119,17 +119,6 @@ func (s setup) checkSockets(ctx context.Context) error {
 	return nil
 }
 
-// closeIdleSockets stops the socket units of a member that is not running. Otherwise a connection
-// could start the member while it is half configured, and the units could hold the peer port that a
-// joining host has to listen on.
-func (s setup) closeIdleSockets(ctx context.Context) error {
-	service, packaged := units.ServiceOf(s.config.path)
-	if !packaged || s.options.NoStart || s.options.DryRun || s.member.isRunning() {
-		return nil
-	}
-	return service.StopSockets(ctx)
-}
-
 // withRootHint suggests running as root if err is a permission error.
 func withRootHint(err error) error {
 	if errors.Is(err, fs.ErrPermission) && os.Geteuid() != 0 {
@@ -138,8 +127,11 @@ func withRootHint(err error) error {
 	return err
 }
 
-// withRepeatHint adds a note to err that the command can be run again.
+// withRepeatHint adds a note to err that the command can be run again. It returns nil if err is nil.
 func withRepeatHint(err error) error {
+	if err == nil {
+		return nil
+	}
 	return fmt.Errorf("%w\nit is safe to run the command again", err)
 }
 
@@ -279,21 +271,13 @@ func (s setup) askForStart() {
 // start enables and starts the service, and waits until the member is ready. It returns errStarting
 // if that takes longer than limit.
 func (s setup) start(ctx context.Context, limit time.Duration) error {
-	if s.options.NoStart {
-		return nil
-	}
-	s.Printf("Starting the service.")
-	if err := s.service.enable(ctx); err != nil {
-		return err
-	}
-	operation := "start"
-	if s.needsRestart() {
-		operation = "restart"
-		if err := s.awaitRestartLock(ctx); err != nil {
-			return err
+	err := s.supervisor.start(ctx, limit, func() (restart bool, err error) {
+		if !s.needsRestart() {
+			return false, nil
 		}
-	}
-	if err := s.service.await(ctx, limit, operation); err != nil {
+		return true, s.awaitRestartLock(ctx)
+	})
+	if err != nil {
 		return err
 	}
 	return s.data.FindOwner() // If root owned the data directory, systemd has now given it to the service's user.
@@ -311,7 +295,7 @@ func (s setup) awaitRestartLock(ctx context.Context) error {
 	defer cancel()
 	shown := ""
 	// The socket units accept connections even for a member that has not started.
-	for s.member.isRunning() && !slices.Contains([]string{"activating", "failed", "inactive"}, s.service.state(ctx)) {
+	for s.member.isRunning() && !slices.Contains([]string{"activating", "failed", "inactive"}, s.supervisor.state(ctx)) {
 		permission, err := s.member.mayStop(ctx)
 		switch {
 		case permission.Granted:

@@ -44,7 +44,7 @@ func newRecovery(o *Options, c Console) (*recovery, error) {
 	if err := o.adaptToHost(); err != nil {
 		return &recovery{setup: setup{data: &dataDirectory{}}}, err
 	}
-	o.NoStart = o.NoStart || o.lacksService()
+	o.NoStart = o.NoStart || !hasSystemctl()
 	s, err := inspect(o, c)
 	r := &recovery{setup: s}
 	if err != nil && !errors.Is(err, errUnreadableWAL) {
@@ -216,10 +216,7 @@ func (r *recovery) prepareStart(ctx context.Context) error {
 	if err := r.checkAgain(ctx, r.checkSurvivor); err != nil {
 		return err
 	}
-	if err := r.commitSettings(); err != nil {
-		return withRepeatHint(err)
-	}
-	return nil
+	return withRepeatHint(r.commitSettings())
 }
 
 // startAsSoleMember starts the member with a request to remove any others. Only --no-start leaves that request behind.
@@ -228,7 +225,7 @@ func (r *recovery) startAsSoleMember(ctx context.Context) error {
 	switch {
 	case r.isRecovered():
 		return r.startService(ctx)
-	case !r.options.NoStart && !r.local.isPending: // A restored member must keep its request even if the start fails.
+	case !r.supervisor.isManual() && !r.local.isPending: // A restored member must keep its request even if the start fails.
 		return paths.RequestForceDuring(func() error { return r.startService(ctx) }, r.ownURLs...)
 	}
 	if err := paths.RequestForce(r.ownURLs...); err != nil {
@@ -239,7 +236,7 @@ func (r *recovery) startAsSoleMember(ctx context.Context) error {
 }
 
 func (r *recovery) showRequestLifetime() {
-	if r.options.NoStart {
+	if r.supervisor.isManual() {
 		r.Printf("The recovery takes effect if the member starts within %.0f minutes. After that, run this command again.",
 			bootstrap.RequestLifetime.Minutes())
 	}
@@ -247,17 +244,14 @@ func (r *recovery) showRequestLifetime() {
 
 // stopMember stops the service and its sockets, which would start it again.
 func (r *recovery) stopMember(ctx context.Context) error {
-	if r.config.path == "" && r.local.running {
-		return errors.New("the member is running; stop it first, and run this command with its volume and its variables")
-	}
-	if r.options.NoStart {
+	if r.supervisor.isManual() {
 		if r.local.running {
-			return errors.New("the member is running; with --no-start, stop it first")
+			return errors.New("the member is running; " + r.wording.howToStop)
 		}
 		return nil
 	}
 	r.Printf("Stopping the service.")
-	if err := r.service.stopWithSockets(ctx); err != nil {
+	if err := r.supervisor.stop(ctx); err != nil {
 		return err
 	}
 	r.local.running = false

@@ -19,7 +19,6 @@ import (
 	"kvd/internal/base/shell"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/config"
-	"kvd/internal/provision/units"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
 )
@@ -221,9 +220,8 @@ func (r *restoration) adoptSource(ctx context.Context) error {
 	if !r.adoptsSource() {
 		return nil
 	}
-	dir := directoryOf(r.source.Target)
-	if service, packaged := units.ServiceOf(r.config.path); packaged && dir != "" && !r.options.NoStart {
-		if err := service.AllowBackupDirs(ctx, []string{dir}); err != nil {
+	if dir := directoryOf(r.source.Target); dir != "" {
+		if _, err := r.supervisor.allowBackupDirs(ctx, []string{dir}); err != nil {
 			return err
 		}
 	}

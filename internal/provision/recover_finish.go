@@ -24,7 +24,7 @@ import (
 // its steps does nothing if an earlier run has completed it. survivors are the running members that the
 // start removes.
 func (r *recovery) finish(ctx context.Context, survivors survey.Members) error {
-	if r.options.NoStart && !r.local.running {
+	if r.supervisor.isManual() && !r.local.running {
 		if r.config.path == "" && !r.usesTokens() {
 			r.askForStartAndRejoin()
 		} else {
@@ -68,22 +68,14 @@ func (r *recovery) awaitExit(ctx context.Context, removed survey.Members) {
 }
 
 func (r *recovery) startService(ctx context.Context) error {
-	if r.options.NoStart {
-		return nil
-	}
-	r.Printf("Starting the service.")
-	err := r.service.enable(ctx)
-	if err == nil {
+	err := r.supervisor.start(ctx, startTimeout, func() (restart bool, err error) {
 		r.claim.release()
-		err = r.service.await(ctx, startTimeout, "start")
-	}
+		return false, nil
+	})
 	if err == nil {
 		err = r.data.FindOwner() // systemd may have given the directory to the service's user.
 	}
-	if err != nil {
-		return withRepeatHint(err)
-	}
-	return nil
+	return withRepeatHint(err)
 }
 
 // verifyMember checks that the member is the only one, corrects its peer URL in the member list if that is outdated,

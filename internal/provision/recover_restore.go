@@ -234,10 +234,7 @@ func (r *restoration) steps() recoverySteps {
 					return err
 				}
 			}
-			if err := r.replace(ctx); err != nil {
-				return withRepeatHint(err)
-			}
-			return nil
+			return withRepeatHint(r.replace(ctx))
 		},
 		Verify: func(context.Context, recoveryFacts) error {
 			_, err := wal.IdentityOf(r.data.layout.Paths().Log)
@@ -289,15 +286,11 @@ func (r *restoration) showPlan() {
 	if r.removesOthers() {
 		r.Printf("  - shut down the running cluster %s, by removing its other members", r.local.cluster)
 	}
-	stop, start := "stop the service, and ", ", and start the service"
-	if r.config.path == "" {
-		stop, start = "", ""
-	}
 	if r.data.has("member") {
-		r.Printf("  - %smove this host's data aside to %s…", stop, filepath.Join(r.data.path, bootstrap.AsidePrefix))
+		r.Printf("  - %smove this host's data aside to %s…", r.wording.stopStep, filepath.Join(r.data.path, bootstrap.AsidePrefix))
 	}
 	revision := max(r.contents.Revision, restore.FirstRevision)
-	r.Printf("  - restore revision %d as a new single-member cluster%s", revision, start)
+	r.Printf("  - restore revision %d as a new single-member cluster%s", revision, r.wording.startStep)
 	if r.createsCA() {
 		r.Printf("  - create a new CA, so that clients need new certificates")
 	}
@@ -317,7 +310,7 @@ func (r *restoration) showPlan() {
 
 // stopOldCluster stops the local member, and the other members if the user has asked for that.
 func (r *restoration) stopOldCluster(ctx context.Context) error {
-	if r.removesOthers() && r.options.NoStart { // stopMember would fail, but only after the others are removed.
+	if r.removesOthers() && r.supervisor.isManual() { // stopMember would fail, but only after the others are removed.
 		return errors.New("the member is running; with --no-start, stop it first, and stop kvd on the other hosts too")
 	}
 	if err := r.checkAdoption(); err != nil {

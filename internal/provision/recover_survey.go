@@ -68,7 +68,7 @@ type recoveryFacts struct {
 
 // observe surveys the members that this host knows, and the given ones.
 func (r *recovery) observe(ctx context.Context, l localState, more []member.Member) recoveryFacts {
-	f := recoveryFacts{local: l, howToStart: r.startAdvice(), howToJoin: r.joinAdvice(l), dataDir: r.data.path}
+	f := recoveryFacts{local: l, howToStart: r.wording.howToStart, howToJoin: r.joinAdvice(l), dataDir: r.data.path}
 	if l.isPending {
 		record, _ := r.data.layout.Paths().ReadRecovery() // zero on error
 		more = slices.Concat(record.Members(), more)

@@ -40,12 +40,6 @@ type cluster interface {
 	listens(ctx context.Context, urls []string) bool
 }
 
-// memberService stops and starts the member on this host.
-type memberService interface {
-	stopWithSockets(ctx context.Context) error
-	enableAndStart(ctx context.Context) error
-}
-
 // rejoin runs "kvd member rejoin". Each step checks what is already in place, so an interrupted run
 // can be repeated.
 type rejoin struct {
@@ -53,7 +47,7 @@ type rejoin struct {
 	self        identity
 	options     RejoinOptions
 	cluster     cluster
-	service     memberService        // nil if the administrator stops and starts the member
+	supervisor  supervisor
 	running     bool                 // the service is running the member
 	serving     bool                 // that member has also finished starting
 	old         *bootstrap.OldMember // holds no lock while the member is running
@@ -81,7 +75,7 @@ type rejoin struct {
 
 func (r *rejoin) run(ctx context.Context) error {
 	withHint := func(err error) error {
-		if err == nil || needsLogin(err) {
+		if needsLogin(err) {
 			return err
 		}
 		return withRepeatHint(err)
@@ -156,7 +150,7 @@ func (r *rejoin) elsewhere(all []member.Member) []member.Member {
 func (r *rejoin) survey(ctx context.Context) (survey.Cluster, error) {
 	c, err := r.cluster.survey(ctx, func(m member.Member) bool {
 		isOwn := m.ID == r.self.ID || m.Name == r.self.Name || r.self.isAt(&m)
-		return isOwn && r.service != nil && r.self.isLocal(ctx, m.PeerURLs)
+		return isOwn && !r.supervisor.isManual() && r.self.isLocal(ctx, m.PeerURLs)
 	})
 	if c.Record != r.record {
 		r.record = c.Record
@@ -202,20 +196,18 @@ func (r *rejoin) apply(ctx context.Context, p rejoinPlan) error {
 	if err := r.setDataAside(); err != nil {
 		return err
 	}
-	if r.service == nil {
-		return nil
-	}
-	r.old.Release()
-	r.Printf("Starting the service.")
-	return r.service.enableAndStart(ctx)
+	return r.supervisor.start(ctx, startTimeout, func() (restart bool, err error) {
+		r.old.Release()
+		return false, nil
+	})
 }
 
 // stop stops the service, if there is one, and locks the data that it leaves.
 func (r *rejoin) stop(ctx context.Context) error {
-	if r.service == nil {
+	if r.supervisor.isManual() {
 		return nil
 	}
-	if err := r.service.stopWithSockets(ctx); err != nil {
+	if err := r.supervisor.stop(ctx); err != nil {
 		return err
 	}
 	r.old.Release()
@@ -231,7 +223,7 @@ func (r *rejoin) stop(ctx context.Context) error {
 // set, it also waits until that member is a voter.
 func (r *rejoin) verify(ctx context.Context, promote bool) error {
 	id := r.newID
-	if r.service == nil {
+	if r.supervisor.isManual() {
 		r.Printf("Done. Start kvd now. It will join as member %s and fetch the data.", id)
 		if promote {
 			r.Printf("It is promoted to voter once it has caught up; check with 'kvctl member list'.")
@@ -324,7 +316,7 @@ func (r *rejoin) retry(ctx context.Context, try func() error) error {
 		err = try()
 		limit := r.options.RetryFor
 		awaitsAnotherHost := hasCause(err, replace.Busy) || errors.Is(err, rpctypes.ErrLeaseExist) || isOverLearnerLimit(err)
-		if r.service != nil && awaitsAnotherHost {
+		if !r.supervisor.isManual() && awaitsAnotherHost {
 			limit = startTimeout // Another host that rejoins may need as long to catch up.
 		}
 		transient := awaitsAnotherHost || errors.Is(err, rpctypes.ErrUnhealthy) || errors.Is(err, rpctypes.ErrMemberNotEnoughStarted)

@@ -28,7 +28,7 @@ func rejoinWithCA(ctx context.Context, c *config.Config, r *rejoin, known []memb
 	}
 	r.old.Release()
 	o := &Options{
-		ConfigFile: c.File, NoStart: r.service == nil, DryRun: r.options.DryRun, Wait: startTimeout, mode: modeRejoin,
+		ConfigFile: c.File, NoStart: r.supervisor.isManual(), DryRun: r.options.DryRun, Wait: startTimeout, mode: modeRejoin,
 		Yes: r.options.Yes, Given: func(string) bool { return false },
 	}
 	return Join(ctx, o, token, rejoinConsole{r})

@@ -47,7 +47,7 @@ func Rejoin(ctx context.Context, c *config.Config, o RejoinOptions, out Printer,
 		Printer: out, options: o, maxLearners: c.Cluster.MaxLearners, autopilot: c.Healing.Autopilot,
 		spare: c.Healing.Spare, tieBreaker: c.Healing.LeaderPriority == 0,
 		dataDir: c.Member.DataDir, walDir: c.Member.WALDir, confirmed: confirm, now: time.Now,
-		local: localMember{socket: c.Listen.Local},
+		local: localMember{socket: c.Listen.Local}, supervisor: rejoinSupervisor(ctx, c, o, out),
 	}
 	r.mayLeave = func(ctx context.Context, next []member.Member) error {
 		local := localState{id: r.old.ID, cluster: r.old.Cluster, members: r.old.Members, running: r.running}
@@ -72,7 +72,7 @@ func Rejoin(ctx context.Context, c *config.Config, o RejoinOptions, out Printer,
 	if c.PeerTLS.CertFile == filepath.Join(c.Member.DataDir, pki.TLSDirectory, pki.PeerFile) {
 		return rejoinWithCA(ctx, c, r, r.old.Members)
 	}
-	if r.service != nil && lostAddress(c) {
+	if !r.supervisor.isManual() && lostAddress(c) {
 		return fmt.Errorf("nothing was changed: %s configures member %s at %s, which is not an address of this host; "+
 			"change the name and the URLs in it",
 			c.File, c.Member.Name, configuredAddress(c))
@@ -98,29 +98,26 @@ func Rejoin(ctx context.Context, c *config.Config, o RejoinOptions, out Printer,
 	return r.run(ctx)
 }
 
-// inspect finds the member's service, its data and its identity. peers may be nil.
+// inspect finds the member's data and its identity. peers may be nil.
 func (r *rejoin) inspect(ctx context.Context, c *config.Config, peers *peer.Client) error {
 	layout := bootstrap.Options{DataDir: c.Member.DataDir, WALDir: c.Member.WALDir}
 	old, err := bootstrap.Inspect(layout)
 	r.running = false
 	r.serving = false
-	if unit := serviceOf(ctx, c); unit != "" && !r.options.NoStart {
-		s := service{unit: unit, known: true}
-		r.service = s
-		// A member that fails at every start holds the lock only briefly.
-		for until := time.Now().Add(startAttempt); errors.Is(err, datadir.ErrHeld); old, err = bootstrap.Inspect(layout) {
-			state := s.state(ctx)
-			late := time.Now().After(until)
-			if state == "active" || state == "activating" && late {
-				old = inspectRunning(ctx, c, layout, peers)
-				r.running = true
-				r.serving = state == "active"
-				err = nil
-				break
-			}
-			if late || clock.Sleep(ctx, startAttempt/50) != nil {
-				break
-			}
+	// A member that fails at every start holds the lock only briefly.
+	until := time.Now().Add(startAttempt)
+	for ; errors.Is(err, datadir.ErrHeld) && !r.supervisor.isManual(); old, err = bootstrap.Inspect(layout) {
+		state := r.supervisor.state(ctx)
+		late := time.Now().After(until)
+		if state == "active" || state == "activating" && late {
+			old = inspectRunning(ctx, c, layout, peers)
+			r.running = true
+			r.serving = state == "active"
+			err = nil
+			break
+		}
+		if late || clock.Sleep(ctx, startAttempt/50) != nil {
+			break
 		}
 	}
 	if err != nil {
@@ -143,12 +140,12 @@ func (r *rejoin) inspect(ctx context.Context, c *config.Config, peers *peer.Clie
 	return nil
 }
 
-// serviceOf returns the packaged service that runs the member that c configures. It returns "" if
-// there is no such service or if this process cannot control it.
-func serviceOf(ctx context.Context, c *config.Config) string {
+// rejoinSupervisor chooses systemd only if a packaged service runs the member that c configures, and this
+// process can control that service.
+func rejoinSupervisor(ctx context.Context, c *config.Config, o RejoinOptions, out Printer) supervisor {
 	packaged, ok := units.ServiceOf(c.File)
-	if !ok || os.Geteuid() != 0 || !describesMember(c) {
-		return ""
+	if o.NoStart || !ok || os.Geteuid() != 0 || !describesMember(c) {
+		return manualSupervisor{}
 	}
 	p, err := units.Show(ctx, packaged.Name(), "LoadState", "InvocationID")
 	// A command that runs inside the unit cannot stop the unit, because it would wait for its own
@@ -156,9 +153,9 @@ func serviceOf(ctx context.Context, c *config.Config) string {
 	invocation := os.Getenv("INVOCATION_ID")
 	isInsideUnit := invocation != "" && invocation == p.Get("InvocationID")
 	if err != nil || p.Get("LoadState") != "loaded" || isInsideUnit {
-		return ""
+		return manualSupervisor{}
 	}
-	return packaged.Name()
+	return systemdSupervisor{Printer: out, unit: packaged.Name(), file: c.File}
 }
 
 // describesMember reports whether c's file alone, without flags and variables, configures the same

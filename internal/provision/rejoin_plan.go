@@ -298,9 +298,7 @@ func (r *rejoin) printPlan(p rejoinPlan) {
 	} else {
 		r.Printf("  - the old member is no longer in the cluster")
 	}
-	if r.service != nil {
-		r.Printf("  - stop the service and its socket units")
-	}
+	r.supervisor.announce("  - stop the service and its socket units")
 	switch {
 	case p.added != nil:
 		r.Printf("  - it has already been added again, as member %s", p.added.ID)
@@ -321,9 +319,7 @@ func (r *rejoin) printPlan(p rejoinPlan) {
 		}
 	}
 	r.Printf("  - write a rejoin file, so that the next start fetches the data from the other members")
-	if r.service != nil {
-		r.Printf("  - enable and start the service, and wait until the member has caught up")
-	}
+	r.supervisor.announce("  - enable and start the service, and wait until the member has caught up")
 }
 
 // isLoopback reports whether the list is not empty and contains only loopback URLs, which other

@@ -163,13 +163,21 @@ func (f *fakeCluster) listens(_ context.Context, urls []string) bool {
 	return slices.Contains(f.listening, urls[0])
 }
 
-// stopWithSockets and enableAndStart make the fake the member's service, too, so that done shows the order of all steps.
-func (f *fakeCluster) stopWithSockets(context.Context) error {
+// fakeService records its steps with the cluster's, so that done shows the order of all steps.
+type fakeService struct {
+	systemdSupervisor
+	*fakeCluster
+}
+
+func (f fakeService) stop(context.Context) error {
 	f.done = append(f.done, "stop")
 	return f.lose("stop")
 }
 
-func (f *fakeCluster) enableAndStart(context.Context) error {
+func (f fakeService) start(_ context.Context, _ time.Duration, prepare func() (bool, error)) error {
+	if _, err := prepare(); err != nil {
+		return err
+	}
 	if err := f.lose("start"); err != nil {
 		return err
 	}
@@ -217,7 +225,7 @@ func (f *rejoinFixture) run() error {
 	self := identity{ID: old.ID, Cluster: old.Cluster, Name: "n3", PeerURLs: []string{ownURL}}
 	r := &rejoin{
 		self: self, options: f.rejoin, cluster: f.fakeCluster, old: old, maxLearners: 1, dataDir: f.options.DataDir, Printer: &f.output,
-		confirmed: func() (bool, error) { return f.reply, nil }, now: time.Now,
+		confirmed: func() (bool, error) { return f.reply, nil }, now: time.Now, supervisor: manualSupervisor{},
 	}
 	if f.adjust != nil {
 		f.adjust(r)
@@ -491,7 +499,8 @@ func TestDataIsSetAsideTwiceWithinASecond(t *testing.T) {
 func (f *rejoinFixture) runAsService() {
 	f.fakeCluster.down = nil
 	f.adjust = func(r *rejoin) {
-		r.service, r.running, r.serving, r.self.Addresses = f.fakeCluster, true, true, []string{"10.0.0.3"}
+		r.supervisor = fakeService{systemdSupervisor{Printer: r.Printer}, f.fakeCluster}
+		r.running, r.serving, r.self.Addresses = true, true, []string{"10.0.0.3"}
 	}
 }
 
@@ -761,7 +770,7 @@ func TestRejoinSurvivesTheOperatorsSlips(t *testing.T) {
 	s.rejoin.Yes = false
 	duringPrompt := func() {}
 	s.adjust = func(r *rejoin) {
-		r.service = c
+		r.supervisor = fakeService{systemdSupervisor{Printer: r.Printer}, c}
 		r.confirmed = func() (bool, error) { duringPrompt(); return true, nil }
 	}
 	changes := []func(){

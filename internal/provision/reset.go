@@ -123,7 +123,7 @@ func (r *reset) decide() (decision, error) {
 	case d.others != "":
 		return d, fmt.Errorf("the local member is still in a cluster with %s; run \"kvctl member remove %s\" first; "+
 			"if that cluster has lost its quorum, stop kvd here instead and run this command again", d.others, r.id)
-	case r.options.NoStart:
+	case r.supervisor.isManual():
 		return d, errors.New("the local member is running; stop it before its data is moved aside")
 	}
 	return d, nil
@@ -170,9 +170,7 @@ func (r *reset) planRemoval() error {
 
 // show prints the steps of the reset.
 func (r *reset) show() {
-	if !r.options.NoStart {
-		r.Printf("  - stop and disable the service %s and its socket units", r.service.unit)
-	}
+	r.supervisor.announce("  - stop and disable the service %s and its socket units", r.service.unit)
 	aside := filepath.Join(r.data.path, bootstrap.AsidePrefix) + "…"
 	if r.content != "" {
 		r.Printf("  - move %s aside to %s", r.content, aside)
@@ -194,10 +192,8 @@ func (r *reset) show() {
 }
 
 func (r *reset) run(ctx context.Context) error {
-	if !r.options.NoStart {
-		if err := r.service.disable(ctx); err != nil {
-			return err
-		}
+	if err := r.supervisor.disable(ctx); err != nil {
+		return err
 	}
 	if r.data.Root != nil {
 		if err := r.setAside(r.certificates...); err != nil {
@@ -218,10 +214,6 @@ func (r *reset) verify(context.Context) error {
 	if r.data.Root != nil && wal.Exists(r.data.layout.Paths().Log) {
 		return fmt.Errorf("a member was started in %s during the reset; stop it, and run this command again", r.data.path)
 	}
-	next := "kvd cluster create, or echo TOKEN | kvd cluster join -"
-	if r.config.path == "" {
-		next = "kvd member rejoin"
-	}
-	r.Printf("This host is no longer in a cluster. Next: %s", next)
+	r.Printf("This host is no longer in a cluster. Next: %s", r.wording.afterReset)
 	return nil
 }

@@ -36,7 +36,7 @@ const (
 // it.
 var errStarting = errors.New("the member was started but is not ready yet")
 
-// service is the systemd service that reads a configuration file.
+// service is the systemd service that reads a configuration file. Only systemdSupervisor changes its state.
 type service struct {
 	unit string
 	// known is true if the unit can be assumed to run the member: either it is the packaged unit
@@ -44,12 +44,12 @@ type service struct {
 	known bool
 }
 
-func newService(o *Options) service {
-	s := service{unit: "kvd", known: !o.NoStart || isPackaged(o.ConfigFile)}
-	if name := strings.TrimSuffix(filepath.Base(o.ConfigFile), ".toml"); name != s.unit {
-		s.unit += "@" + name
+// unitFor returns the name of the service that reads a configuration file.
+func unitFor(file string) string {
+	if name := strings.TrimSuffix(filepath.Base(file), ".toml"); name != "kvd" {
+		return "kvd@" + name
 	}
-	return s
+	return "kvd"
 }
 
 // isPackaged reports whether file is a path from which the packaged units read their configuration.
@@ -78,73 +78,111 @@ func (s service) user(ctx context.Context) (uid, gid int, ok bool) {
 	return uid, gid, badUser == nil && badGroup == nil
 }
 
-// await runs "systemctl start" or "systemctl restart", which returns when the member is ready. It
-// returns errStarting if that takes longer than limit.
-func (s service) await(ctx context.Context, limit time.Duration, operation string) error {
+// systemdSupervisor controls the member through a unit, which reads the configuration from file.
+type systemdSupervisor struct {
+	Printer
+	unit, file string
+}
+
+func (systemdSupervisor) isManual() bool { return false }
+
+func (d systemdSupervisor) announce(format string, args ...any) { d.Printf(format, args...) }
+
+func (d systemdSupervisor) state(ctx context.Context) string {
+	p, _ := units.Show(ctx, d.unit, "ActiveState") // empty on error
+	return p.Get("ActiveState")
+}
+
+func (d systemdSupervisor) needsReplacement(ctx context.Context) bool {
+	p, err := units.Show(ctx, d.unit, "ActiveState", "ExecMainStatus")
+	return err == nil && p.Get("ActiveState") == "failed" && p.Get("ExecMainStatus") == strconv.Itoa(daemon.ExitReplace)
+}
+
+func (d systemdSupervisor) startSteps(ctx context.Context, s setup) (remaining steps) {
+	p, _ := units.Show(ctx, d.unit, "UnitFileState") // empty on error
+	remaining.add(p.Get("UnitFileState") == "disabled", "enable the service "+d.unit)
+	remaining.add(!s.member.isRunning(), "start the service "+d.unit)
+	remaining.add(s.needsRestart(), s.wording.restartStep)
+	return remaining
+}
+
+func (d systemdSupervisor) start(ctx context.Context, limit time.Duration, prepare func() (bool, error)) error {
+	d.Printf("Starting the service.")
+	if err := systemctl(ctx, "enable", d.unit); err != nil {
+		return err
+	}
+	switch restart, err := prepare(); {
+	case err != nil:
+		return err
+	case restart:
+		return d.await(ctx, limit, "restart")
+	}
+	return d.await(ctx, limit, "start")
+}
+
+func (d systemdSupervisor) restart(ctx context.Context, s setup, limit time.Duration) (bool, error) {
+	if err := s.awaitRestartLock(ctx); err != nil {
+		return true, withRepeatHint(err)
+	}
+	d.Printf("Restarting the service.")
+	return true, d.await(ctx, limit, "restart")
+}
+
+// await runs "systemctl start" or "systemctl restart", which returns when the member is ready.
+func (d systemdSupervisor) await(ctx context.Context, limit time.Duration, operation string) error {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
-	err := systemctl(ctx, operation, s.unit)
+	err := systemctl(ctx, operation, d.unit)
 	switch {
 	case err == nil:
 		return nil
 	case errors.Is(ctx.Err(), context.DeadlineExceeded):
-		return fmt.Errorf(`%w; "systemctl status %s" shows what it is waiting for`, errStarting, s.unit)
+		return fmt.Errorf(`%w; "systemctl status %s" shows what it is waiting for`, errStarting, d.unit)
 	}
-	return fmt.Errorf("%w\nsee the member's logs with \"journalctl -u %s\"", err, s.unit)
+	return fmt.Errorf("%w\nsee the member's logs with \"journalctl -u %s\"", err, d.unit)
 }
 
-func (s service) enable(ctx context.Context) error { return systemctl(ctx, "enable", s.unit) }
-
-func (s service) stop(ctx context.Context) error { return systemctl(ctx, "stop", s.unit) }
-
-// stopWithSockets stops the service and its socket units, and lets it start again even if it has been failing.
-func (s service) stopWithSockets(ctx context.Context) error {
-	if packaged, err := units.ParseService(s.unit); err == nil {
+func (d systemdSupervisor) stop(ctx context.Context) error {
+	if packaged, err := units.ParseService(d.unit); err == nil {
 		if err := packaged.StopSockets(ctx); err != nil {
 			return err
 		}
 	}
-	if err := s.stop(ctx); err != nil {
+	if err := systemctl(ctx, "stop", d.unit); err != nil {
 		return err
 	}
-	systemctl(ctx, "reset-failed", s.unit) //nolint:errcheck // this fails if systemd has unloaded the stopped unit
+	systemctl(ctx, "reset-failed", d.unit) //nolint:errcheck // this fails if systemd has unloaded the stopped unit
 	return nil
 }
 
-// enableAndStart enables and starts the service, and waits until the member is ready.
-func (s service) enableAndStart(ctx context.Context) error {
-	if err := s.enable(ctx); err != nil {
+func (d systemdSupervisor) stopForLostKey(ctx context.Context, s setup) error {
+	if err := s.awaitRestartLock(ctx); err != nil {
 		return err
 	}
-	return s.await(ctx, startTimeout, "start")
+	return systemctl(ctx, "stop", d.unit)
 }
 
-// state returns the unit's ActiveState, or "" if it is unknown.
-func (s service) state(ctx context.Context) string {
-	p, _ := units.Show(ctx, s.unit, "ActiveState") // empty on error
-	return p.Get("ActiveState")
-}
-
-// isDisabled reports whether the service does not start at boot.
-func (s service) isDisabled(ctx context.Context) bool {
-	p, _ := units.Show(ctx, s.unit, "UnitFileState") // empty on error
-	return p.Get("UnitFileState") == "disabled"
-}
-
-// needsReplacement reports whether the member has exited because it must be replaced.
-func (s service) needsReplacement(ctx context.Context) bool {
-	p, err := units.Show(ctx, s.unit, "ActiveState", "ExecMainStatus")
-	return err == nil && p.Get("ActiveState") == "failed" && p.Get("ExecMainStatus") == strconv.Itoa(daemon.ExitReplace)
-}
-
-// disable stops the service and prevents a reboot or a connection from starting it. The socket
-// units stay disabled, because a connection to them would bootstrap a new cluster.
-func (s service) disable(ctx context.Context) error {
-	if packaged, err := units.ParseService(s.unit); err == nil {
+// disable leaves the socket units disabled, because a connection to them would bootstrap a new cluster.
+func (d systemdSupervisor) disable(ctx context.Context) error {
+	if packaged, err := units.ParseService(d.unit); err == nil {
 		args := append([]string{"disable", "--now"}, packaged.Sockets()...)
 		systemctl(ctx, args...) //nolint:errcheck // a custom unit may have no socket units
 	}
-	return systemctl(ctx, "disable", "--now", s.unit)
+	return systemctl(ctx, "disable", "--now", d.unit)
+}
+
+func (d systemdSupervisor) closeIdleSockets(ctx context.Context, m localMember) error {
+	if packaged, ok := units.ServiceOf(d.file); ok && !m.isRunning() {
+		return packaged.StopSockets(ctx)
+	}
+	return nil
+}
+
+func (d systemdSupervisor) allowBackupDirs(ctx context.Context, dirs []string) (bool, error) {
+	if packaged, ok := units.ServiceOf(d.file); ok {
+		return true, packaged.AllowBackupDirs(ctx, dirs)
+	}
+	return false, nil
 }
 
 func systemctl(ctx context.Context, args ...string) error {
