@@ -1,7 +1,6 @@
 package main
 
 import (
-	"bytes"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -13,7 +12,6 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/client/apiclient"
-	"kvd/internal/pki/adminclient"
 	"kvd/internal/pki/clientcert"
 )
 
@@ -27,9 +25,10 @@ func wantsLocalMember(flags *pflag.FlagSet) bool {
 	}, func(name string) bool { return flags.Lookup(name).Changed })
 }
 
-// errNoLocalEndpoint means that the member does not serve a path. Most paths need the built-in CA.
-var errNoLocalEndpoint = errors.New("this host does not hold the CA keys; run the command on the host where \"kvd cluster create\" ran " +
-	"(a manually configured cluster has no built-in CA)")
+// errNoLocalEndpoint means that the member does not serve a path. Most paths need the built-in CA. kvd 1.15.0 responds
+// in the same way if it is not a signer.
+var errNoLocalEndpoint = errors.New("this host does not hold the CA keys; run the command on a host that does, " +
+	"such as the one where \"kvd cluster create\" ran (a manually configured cluster has no built-in CA)")
 
 // checkCluster fails if the command line names another cluster than the local member's. If the endpoints cannot be
 // identified, it only warns, provided that the command would do no harm in the wrong cluster.
@@ -79,11 +78,6 @@ func (s *session) callLocalAPI(method, path string, req, response any) error {
 			Code: cli.ExitBadConnection, Err: fmt.Errorf("contact the local member: %w", err),
 			Hint: "run this command as root on the host of a running member",
 		}
-	case status == http.StatusNotFound && bytes.HasPrefix(body, []byte(adminclient.NotSignerPrefix)): // the body lists the signers
-		return cli.Fail(cli.ExitError, errors.New(strings.TrimSpace(string(body))))
-	case status == http.StatusNotFound && path == "/certificates":
-		return cli.Fail(cli.ExitError, errors.New("this cluster does not use the built-in CA, "+
-			"because it was not created with \"kvd cluster create\""))
 	case status == http.StatusNotFound || status == http.StatusMethodNotAllowed:
 		return cli.Fail(cli.ExitError, errNoLocalEndpoint)
 	case status == http.StatusGone:

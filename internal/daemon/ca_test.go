@@ -116,7 +116,7 @@ func TestEveryMemberCreatesJoinTokens(t *testing.T) {
 	if err := joiner.Check(t.Context()); err == nil || !strings.Contains(err.Error(), "it was revoked") {
 		t.Errorf("after it was revoked: %v", err)
 	}
-	answers(without, http.MethodPost, "rotation", "{}", http.StatusNotFound, "does not hold the cluster's authority: run the command where a signer runs: on ", signer.name)
+	answers(without, http.MethodPost, "rotation", "{}", http.StatusConflict, "does not hold the CA keys: run the command where a signer runs: on ", signer.name)
 	answers(without, http.MethodGet, "policy", "", http.StatusOK, `"signers":"one"`, `"holders":["`+signer.name+`"]`)
 }
 

@@ -16,6 +16,7 @@ import (
 	"kvd/internal/config"
 	"kvd/internal/credential"
 	"kvd/internal/pki/admin"
+	"kvd/internal/pki/adminclient"
 	"kvd/internal/pki/clientcert"
 	"kvd/internal/state"
 	"kvd/internal/state/auth"
@@ -230,7 +231,7 @@ func jsonHandler(handle func(r *http.Request) (any, error)) http.HandlerFunc {
 		response, err := handle(r)
 		switch {
 		case errors.Is(err, admin.ErrNotSigner):
-			http.Error(w, err.Error(), http.StatusNotFound)
+			http.Error(w, err.Error(), adminclient.StatusNotSigner)
 		case errors.Is(err, clientcert.ErrKeyRevoked):
 			http.Error(w, err.Error(), http.StatusGone)
 		case err != nil:

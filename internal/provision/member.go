@@ -17,6 +17,7 @@ import (
 
 	"kvd/internal/base/clock"
 	"kvd/internal/client/apiclient"
+	"kvd/internal/pki/adminclient"
 	"kvd/internal/replica/rolling"
 	"kvd/internal/state/member"
 )
@@ -186,10 +187,10 @@ func (m localMember) mayStop(ctx context.Context) (rolling.Permission, error) {
 	return rolling.Client{Call: call}.MayStopForRepair()
 }
 
-// hasEndpoint reports whether the member serves an HTTP endpoint below /kvd/cluster.
+// hasEndpoint reports whether the member serves an HTTP endpoint below /kvd/cluster, and has the keys for it.
 func (m localMember) hasEndpoint(ctx context.Context, path string) bool {
 	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout)
 	defer cancel()
 	status, _, err := apiclient.AskLocal(ctx, m.socket, http.MethodGet, path, nil)
-	return err == nil && status != http.StatusNotFound
+	return err == nil && status != http.StatusNotFound && status != adminclient.StatusNotSigner
 }

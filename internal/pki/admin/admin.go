@@ -116,7 +116,7 @@ func (s *Server) otherSigners(ctx context.Context) (others []member.Member) {
 }
 
 // ErrNotSigner means that a request needs the CA keys and this member does not have them.
-var ErrNotSigner = errors.New(adminclient.NotSignerPrefix)
+var ErrNotSigner = errors.New("this host does not hold the CA keys")
 
 // notSigner returns ErrNotSigner, wrapped with the members to use instead.
 func (s *Server) notSigner(signers []member.Member) error {

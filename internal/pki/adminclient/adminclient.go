@@ -14,9 +14,8 @@ import (
 	"kvd/internal/pki/parentca"
 )
 
-// NotSignerPrefix begins the response of a member that does not have the CA keys. The previous release's kvctl matches
-// this text, so it must not change.
-const NotSignerPrefix = "this host does not hold the cluster's authority"
+// StatusNotSigner is the response of a member that does not have the CA keys. Its body names the members that do.
+const StatusNotSigner = http.StatusConflict
 
 // Client calls the admin API of one member.
 type Client struct {

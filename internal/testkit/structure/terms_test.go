@@ -42,8 +42,6 @@ var retiredTerms = map[string]string{
 
 // keptTexts may contain retired terms, because other programs match them or they are names.
 var keptTexts = []string{
-	// Released versions of kvctl match this response.
-	"this host does not hold the cluster's authority",
 	// Existing configuration files contain this comment, and kvd looks for it.
 	"without its data this member founds no other one",
 	// These are commands.
