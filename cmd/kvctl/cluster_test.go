@@ -14,7 +14,6 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/client/apiclient"
-	"kvd/internal/pki/adminclient"
 	"kvd/internal/testkit"
 )
 
@@ -57,9 +56,8 @@ func TestJoinTokenCommandsUseTheLocalSocket(t *testing.T) {
 		{[]string{"invite", "--ttl=2h", "--uses=2"}, 200, `{` + made + `,"token":"kvd1-x"}`, 0, "  echo kvd1-x | kvd cluster join -\n", `POST /kvd/cluster/invitations {"ttl":"2h0m0s","uses":2}`},
 		{[]string{"invitations"}, 200, `[{` + made + `,"joiners":["two=https://10.0.0.2:2380"]}]`, 0, "1 of 2 used two=https://10.0.0.2:2380", "GET /kvd/cluster/invitations "},
 		{[]string{"uninvite", "0123456789ab"}, 200, `{` + made + `}`, 0, "Join token 0123456789ab revoked", "DELETE /kvd/cluster/invitations/0123456789ab "},
-		{[]string{"invite"}, 409, "any wording: run it on b", cli.ExitError, "any wording: run it on b", "POST "},
 		{[]string{"invite"}, 404, "", cli.ExitError, "this host does not hold the CA keys", "POST "},
-		{[]string{"rotate"}, 404, adminclient.NotSignerPrefix + ": ask on the host of two", cli.ExitError, "ask on the host of two", "POST "},
+		{[]string{"rotate"}, 409, "any wording: ask on the host of two", cli.ExitError, "ask on the host of two", "POST "},
 		{[]string{"rotate"}, 200, `{"step":"replacing","clients":[{"user":"app","address":"10.0.0.9"}]}`, 0, "restart them:\n\n  user app at 10.0.0.9\n", "POST "},
 		{[]string{"rotate"}, 200, `{"step":"replacing","unknown":["member two is silent"]}`, 0, "are unknown:\n\n  member two is silent\n", "POST "},
 		{[]string{"rotate"}, 200, `{"step":"replacing","programs":["gone"]}`, 0, "kvctl cluster revoke USER", looked},
