@@ -58,7 +58,8 @@ func (s *setup) chooseSupervisor() {
 		afterReset: "kvd cluster create, or echo TOKEN | kvd cluster join -",
 	}
 	if o.ConfigFile == "" {
-		s.wording = wording{howToStop: "stop it first, and run this command with its volume and its variables", afterReset: "kvd member rejoin"}
+		s.wording = wording{afterReset: "kvd member rejoin"}
+		s.wording.howToStop = "stop it first, and run this command with its volume and its variables"
 	} else if hasSystemctl() {
 		s.wording.howToStart = " (systemctl start " + s.service.unit + ")"
 	}
