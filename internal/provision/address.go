@@ -1,6 +1,7 @@
 package provision
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"math"
@@ -173,6 +174,12 @@ func defaultRouteAddress(found []string) string {
 		return ""
 	}
 	return own[0]
+}
+
+// parseURL returns an empty URL if the text is invalid. That URL matches no address, and cannot be dialed.
+func parseURL(text string) *url.URL {
+	u, _ := url.Parse(text)
+	return cmp.Or(u, &url.URL{})
 }
 
 // lacksAddress reports whether this host certainly lacks an address.

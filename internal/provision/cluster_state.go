@@ -122,11 +122,7 @@ func (j *join) warnOfClosedPorts(ctx context.Context, cluster []pki.Peer) {
 		return
 	}
 	for _, peer := range others {
-		u, err := url.Parse(peer.PeerURLs[0])
-		if err != nil {
-			continue
-		}
-		if from := sourceAddress([]string{u.Host}); from != "" && !j.data.certifies(from) {
+		if from := sourceAddress([]string{parseURL(peer.PeerURLs[0]).Host}); from != "" && !j.data.certifies(from) {
 			j.Printf("Warning: this host connects to %s from %s, which is not in its certificate,\n"+
 				"so its connections will be rejected. Undo the join and join again with --address=%[2]s, or change the route.",
 				peer.Name, from)

@@ -229,7 +229,7 @@ func (c creation) finish(ctx context.Context) error {
 		return fmt.Errorf("update this member's peer URL to %s: %w", c.options.peerURL(), err)
 	}
 	if !c.config.moved() { // After an address change, leave authentication as the administrator set it.
-		if err := c.enableAuth(ctx); err != nil {
+		if err := c.member.enableAuth(ctx); err != nil {
 			return fmt.Errorf("enable authentication: %w", err)
 		}
 	}
@@ -242,14 +242,6 @@ func (c creation) finish(ctx context.Context) error {
 		return fmt.Errorf("sign the cluster's CA with the parent CA: %w", err)
 	}
 	return nil
-}
-
-// enableAuth enables authentication if it is disabled.
-func (c creation) enableAuth(ctx context.Context) error {
-	if enabled, err := c.member.authEnabled(ctx); err != nil || enabled {
-		return err
-	}
-	return c.member.enableAuth(ctx)
 }
 
 // certify has the parent CA sign the cluster's CA, if --ca-cert names a parent CA that has not

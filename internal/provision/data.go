@@ -217,7 +217,7 @@ func (s setup) setAside(others ...string) error {
 	}
 	defer old.Release()
 	date := old.AsideDate(time.Now(), s.data.path)
-	aside, err := old.SetAside(badSuffix + date)
+	aside, err := old.SetAside(bootstrap.AsideMark + date)
 	if err != nil {
 		return err
 	}

@@ -331,9 +331,7 @@ func (j *join) store(response *pki.JoinResponse) (err error) {
 	// The membership may change before this member starts. The member list therefore goes into the
 	// rejoin file, which every run rewrites, instead of the configuration.
 	rejoin := &bootstrap.Rejoin{Member: response.Member, Name: j.options.Name, Promote: !j.spare, Command: "kvd cluster join"}
-	for _, peer := range response.Cluster {
-		rejoin.Cluster = append(rejoin.Cluster, bootstrap.Seed(peer))
-	}
+	rejoin.Cluster = seedsOf(response.Cluster)
 	return rejoin.Write(j.data.path)
 }
 

@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"net/http"
 	"net/url"
 	"slices"
 
@@ -203,26 +202,11 @@ func acceptsCertificate(ctx context.Context, at string, cert tls.Certificate) bo
 	}
 	u.Scheme = "https" // A migrated member advertises http, and serves both.
 	wasAsked := false
-	client := &http.Client{Timeout: apiclient.RequestTimeout, Transport: &http.Transport{
-		DisableKeepAlives: true,
-		TLSClientConfig: &tls.Config{
-			InsecureSkipVerify: true, // This host does not have the new CA yet, and the request holds no secret.
-			GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
-				wasAsked = true
-				return &cert, nil
-			},
-		},
-	}}
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, u.JoinPath("version").String(), nil)
-	if err != nil {
-		return false
+	present := func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+		wasAsked = true
+		return &cert, nil
 	}
-	response, err := client.Do(request)
-	if err != nil {
-		return false
-	}
-	response.Body.Close()
-	return wasAsked
+	return statusAt(ctx, u.JoinPath("version").String(), apiclient.RequestTimeout, present) != 0 && wasAsked
 }
 
 // mayHaveQuorum reports whether the cluster of the local data may still work. next holds the members of
@@ -244,8 +228,7 @@ func (j *join) mayHaveQuorum(ctx context.Context, known, next []member.Member) b
 // createdToken reports whether m is another member whose address is in the token.
 func (j *join) createdToken(m member.Member) bool {
 	return m.ID != j.data.member && slices.ContainsFunc(m.PeerURLs, func(text string) bool {
-		u, err := url.Parse(text)
-		return err == nil && slices.Contains(j.request.token.Addresses, u.Host)
+		return slices.Contains(j.request.token.Addresses, parseURL(text).Host)
 	})
 }
 

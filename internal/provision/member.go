@@ -3,6 +3,7 @@ package provision
 import (
 	"cmp"
 	"context"
+	"crypto/tls"
 	"encoding/json"
 	"errors"
 	"net"
@@ -17,6 +18,7 @@ import (
 
 	"kvd/internal/base/clock"
 	"kvd/internal/client/apiclient"
+	"kvd/internal/client/apiclient/memberlist"
 	"kvd/internal/pki/adminclient"
 	"kvd/internal/replica/rolling"
 	"kvd/internal/state/member"
@@ -39,6 +41,22 @@ func accepts(network, address string) bool {
 	}
 	conn.Close()
 	return true
+}
+
+// statusAt returns the HTTP status of a URL, or 0 on error. It does not verify the server, because this host may lack
+// its CA, and the request holds no secret. cert may be nil.
+func statusAt(ctx context.Context, at string, limit time.Duration, cert func(*tls.CertificateRequestInfo) (*tls.Certificate, error)) int {
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, at, nil)
+	if err != nil {
+		return 0
+	}
+	unverified := &tls.Config{InsecureSkipVerify: true, GetClientCertificate: cert}
+	response, err := (&http.Client{Timeout: limit, Transport: &http.Transport{DisableKeepAlives: true, TLSClientConfig: unverified}}).Do(request)
+	if err != nil {
+		return 0
+	}
+	response.Body.Close()
+	return response.StatusCode
 }
 
 // call runs do with a client of the member and a deadline of apiclient.RequestTimeout.
@@ -88,9 +106,9 @@ func (m localMember) checkQuorum(ctx context.Context) error {
 }
 
 // knownMembers returns the local member's copy of the member list. It does not need quorum.
-func (m localMember) knownMembers(ctx context.Context) ([]*pb.Member, error) {
+func (m localMember) knownMembers(ctx context.Context) ([]member.Member, error) {
 	all, _, err := m.members(ctx, clientv3.WithSerializable())
-	return all, err
+	return memberlist.Convert(all), err
 }
 
 // awaitPromotion waits while the member still considers itself a learner. Another member may report
@@ -148,9 +166,12 @@ func (m localMember) authEnabled(ctx context.Context) (enabled bool, err error) 
 	return enabled, err
 }
 
-// enableAuth enables authentication. The root user gets no password, because the local socket
-// authenticates it by its Unix user.
+// enableAuth enables authentication if it is disabled. The root user gets no password, because the local
+// socket authenticates it by its Unix user.
 func (m localMember) enableAuth(ctx context.Context) error {
+	if enabled, err := m.authEnabled(ctx); err != nil || enabled {
+		return err
+	}
 	return m.call(ctx, func(ctx context.Context, c *clientv3.Client) error {
 		_, err := c.UserAddWithOptions(ctx, "root", "", &clientv3.UserAddOptions{NoPassword: true})
 		if err != nil && !errors.Is(err, rpctypes.ErrUserAlreadyExist) {

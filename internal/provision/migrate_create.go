@@ -2,18 +2,15 @@ package provision
 
 import (
 	"context"
-	"crypto/tls"
 	"errors"
 	"fmt"
 	"net/http"
-	"net/url"
 	"time"
-
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/client/apiclient"
 	"kvd/internal/pki"
 	"kvd/internal/pki/adminclient"
+	"kvd/internal/state/member"
 )
 
 // This file holds the part of a migration that runs on the host that creates the CA.
@@ -84,9 +81,7 @@ func (m *migration) create(ctx context.Context) error {
 	}
 	var addresses []string
 	for _, text := range m.urls {
-		if u, err := url.Parse(text); err == nil {
-			addresses = append(addresses, u.Host)
-		}
+		addresses = append(addresses, parseURL(text).Host)
 	}
 	hosts := len(all) - 1
 	where := "the host of each other member, one at a time,"
@@ -160,23 +155,10 @@ func (m *migration) reissue(ctx context.Context) error {
 
 // rejectEtcdMembers returns an error for each member that runs etcd, because etcd cannot take part
 // in the migration. An unreachable member is not an error here; a later step requires it to be up.
-func rejectEtcdMembers(ctx context.Context, all []*pb.Member) (problems []error) {
-	client := &http.Client{Timeout: apiclient.DialTimeout, Transport: &http.Transport{
-		// The certificate is not verified, because the request only distinguishes kvd from etcd.
-		DisableKeepAlives: true, TLSClientConfig: &tls.Config{InsecureSkipVerify: true},
-	}}
+func rejectEtcdMembers(ctx context.Context, all []member.Member) (problems []error) {
 	for _, m := range all {
 		for _, at := range m.ClientURLs {
-			r, err := http.NewRequestWithContext(ctx, http.MethodGet, at+"/kvd/version", nil)
-			if err != nil {
-				continue
-			}
-			response, err := client.Do(r)
-			if err != nil {
-				continue
-			}
-			response.Body.Close()
-			if response.StatusCode == http.StatusNotFound {
+			if statusAt(ctx, at+"/kvd/version", apiclient.DialTimeout, nil) == http.StatusNotFound {
 				problems = append(problems, fmt.Errorf("member %s runs etcd, which cannot obtain certificates from the built-in CA; "+
 					"replace it with kvd first (docs/guides/migrating-from-etcd.md)", m.Name))
 				break

@@ -78,13 +78,9 @@ func greetingAt(ctx context.Context, peerURLs ...string) (greeting string) {
 }
 
 func readGreeting(ctx context.Context, peerURL string) string {
-	u, err := url.Parse(peerURL)
-	if err != nil {
-		return ""
-	}
 	ctx, cancel := context.WithTimeout(ctx, apiclient.DialTimeout)
 	defer cancel()
-	conn, err := new(net.Dialer).DialContext(ctx, "tcp", u.Host)
+	conn, err := new(net.Dialer).DialContext(ctx, "tcp", parseURL(peerURL).Host)
 	if err != nil {
 		return ""
 	}

@@ -18,7 +18,6 @@ import (
 
 	"kvd/internal/bootstrap"
 	"kvd/internal/bootstrap/offline"
-	"kvd/internal/client/apiclient/memberlist"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
 	"kvd/internal/daemon"
@@ -239,7 +238,7 @@ func (s setup) runningMembers(ctx context.Context) (all []member.Member, err err
 	if s.member.isRunning() {
 		list, err := s.member.knownMembers(ctx)
 		if !isLearnerRejection(err) {
-			return memberlist.Convert(list), err
+			return list, err
 		}
 	}
 	// The member has no local socket, or is a learner, which lists the members only on its peer port.

@@ -171,9 +171,6 @@ func (r *rejoin) confirm() error {
 	return nil
 }
 
-// badSuffix, followed by a timestamp, is appended to the names of data that is moved aside.
-const badSuffix = bootstrap.AsideMark
-
 // apply carries out the plan. The order matters. The member is removed from the cluster before it
 // is stopped, so that hosts that rejoin at the same time cannot take the quorum away together. The
 // rejoin file is written before the data is moved, so that a start never finds an empty directory
@@ -190,7 +187,9 @@ func (r *rejoin) apply(ctx context.Context, p rejoinPlan) error {
 	}
 	added, _ := member.Report{Members: all}.At(p.request.New.PeerURLs)
 	r.newID = added.ID
-	if err := r.nextStart(r.newID, all, p.promote).Write(r.dataDir); err != nil {
+	next := &bootstrap.Rejoin{Member: r.newID, Name: r.self.Name, Promote: p.promote}
+	next.Cluster = seedsOf(pki.PeersOf(all, r.newID, r.self.Name))
+	if err := next.Write(r.dataDir); err != nil {
 		return err
 	}
 	if err := r.setDataAside(); err != nil {
@@ -344,19 +343,17 @@ func isOverLearnerLimit(err error) bool {
 	return hasCause(err, replace.TooManyLearners) || errors.Is(err, rpctypes.ErrTooManyLearners)
 }
 
-// nextStart returns the content of the rejoin file, which tells the next start how to join the
-// cluster.
-func (r *rejoin) nextStart(id member.ID, all []member.Member, promote bool) *bootstrap.Rejoin {
-	next := &bootstrap.Rejoin{Member: id, Name: r.self.Name, Promote: promote}
-	for _, peer := range pki.PeersOf(all, id, r.self.Name) {
-		next.Cluster = append(next.Cluster, bootstrap.Seed(peer))
+// seedsOf returns the member list of a rejoin file, which tells the next start how to join the cluster.
+func seedsOf(peers []pki.Peer) (seeds []bootstrap.Seed) {
+	for _, peer := range peers {
+		seeds = append(seeds, bootstrap.Seed(peer))
 	}
-	return next
+	return seeds
 }
 
 // setDataAside moves the old data aside, and deletes it if --delete was given.
 func (r *rejoin) setDataAside() error {
-	aside, err := r.old.SetAside(badSuffix + r.old.AsideDate(r.now(), r.dataDir))
+	aside, err := r.old.SetAside(bootstrap.AsideMark + r.old.AsideDate(r.now(), r.dataDir))
 	if err != nil {
 		return err
 	}

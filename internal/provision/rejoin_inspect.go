@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"net"
-	"net/url"
 	"os"
 	"path/filepath"
 	"slices"
@@ -16,7 +15,6 @@ import (
 	"kvd/internal/base/clock"
 	"kvd/internal/bootstrap"
 	"kvd/internal/client/apiclient"
-	"kvd/internal/client/apiclient/memberlist"
 	"kvd/internal/config"
 	"kvd/internal/daemon"
 	"kvd/internal/pki"
@@ -194,8 +192,7 @@ func inspectRunning(ctx context.Context, c *config.Config, layout bootstrap.Opti
 		}
 	}
 	if local := (localMember{c.Listen.Local}); local.isRunning() {
-		list, _ := local.knownMembers(ctx) // empty on error
-		old.Members = memberlist.Convert(list)
+		old.Members, _ = local.knownMembers(ctx) // empty on error
 	}
 	return old
 }
@@ -243,18 +240,13 @@ func (id identity) reachedAt(known []string) []string {
 }
 
 func (id identity) hasAddress(peerURL string) bool {
-	u, err := url.Parse(peerURL)
-	return err == nil && slices.Contains(id.Addresses, u.Hostname())
+	return slices.Contains(id.Addresses, parseURL(peerURL).Hostname())
 }
 
 // isLocal reports whether any of the URLs leads to this host.
 func (id identity) isLocal(ctx context.Context, peerURLs []string) bool {
 	return slices.ContainsFunc(peerURLs, func(text string) bool {
-		u, err := url.Parse(text)
-		if err != nil {
-			return false
-		}
-		found, _ := net.DefaultResolver.LookupHost(ctx, u.Hostname()) // empty on error
+		found, _ := net.DefaultResolver.LookupHost(ctx, parseURL(text).Hostname()) // empty on error
 		return slices.ContainsFunc(found, func(ip string) bool { return slices.Contains(id.Addresses, ip) || net.ParseIP(ip).IsLoopback() })
 	})
 }
@@ -262,8 +254,7 @@ func (id identity) isLocal(ctx context.Context, peerURLs []string) bool {
 // mayHaveAddress is like hasAddress, but also returns true for a DNS name, which may have followed
 // the host to a new address.
 func (id identity) mayHaveAddress(peerURL string) bool {
-	u, err := url.Parse(peerURL)
-	return err != nil || net.ParseIP(u.Hostname()) == nil || id.hasAddress(peerURL)
+	return net.ParseIP(parseURL(peerURL).Hostname()) == nil || id.hasAddress(peerURL)
 }
 
 // otherEndpoints returns the client URLs of all members except self.

@@ -315,7 +315,7 @@ func (r *rejoin) printPlan(p rejoinPlan) {
 		if r.options.Delete {
 			r.Printf("  - delete %s", path)
 		} else {
-			r.Printf("  - move %s aside to %s", path, r.old.Aside(path, badSuffix+"…"))
+			r.Printf("  - move %s aside to %s", path, r.old.Aside(path, bootstrap.AsideMark+"…"))
 		}
 	}
 	r.Printf("  - write a rejoin file, so that the next start fetches the data from the other members")

@@ -13,7 +13,6 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/internal/bootstrap"
-	"kvd/internal/client/apiclient/memberlist"
 	"kvd/internal/cluster/hoststate"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
@@ -54,7 +53,7 @@ func Reset(ctx context.Context, o *Options, c Console) error {
 func (s setup) knownMembers(ctx context.Context) (all []member.Member) {
 	if s.member.isRunning() {
 		list, _ := s.member.knownMembers(ctx) // empty on error
-		return memberlist.Convert(list)
+		return list
 	}
 	old, err := bootstrap.Inspect(s.data.layout)
 	if err != nil {
