@@ -105,21 +105,29 @@ func (h *Host) InUse() []adminclient.Use {
 	return uses
 }
 
-// distinct is like latest, but omits a past use if that user has since begun to present a newer certificate
-// from that address. If the old one is presented again, several clients share the address.
+// distinct is like latest, but omits the certificates that their clients have replaced. A client is a user at an address.
 func distinct(all []adminclient.Use) []adminclient.Use {
 	type client struct{ user, address string }
-	newest := map[client]adminclient.Use{} // the earliest use of the newest certificate
+	newest := map[client]adminclient.Use{}
 	for _, u := range all {
 		c := client{u.User, u.Address}
+		// Several members may report the newest certificate. The largest age is its first use in the cluster.
 		if cmp.Or(u.NotBefore.Compare(newest[c].NotBefore), cmp.Compare(u.FirstHandshake, newest[c].FirstHandshake)) > 0 {
 			newest[c] = u
 		}
 	}
 	return latest(slices.DeleteFunc(slices.Clone(all), func(u adminclient.Use) bool {
-		next := newest[client{u.User, u.Address}]
-		return u.Idle > 0 && u.NotBefore.Before(next.NotBefore) && u.LastHandshake > next.FirstHandshake
+		return isReplacedBy(u, newest[client{u.User, u.Address}])
 	}))
+}
+
+// isReplacedBy reports whether a client has switched from the certificate of old to a newer one. If it has presented
+// the old one again since, several clients share the address, and one of them still needs that certificate.
+func isReplacedBy(old, next adminclient.Use) bool {
+	isDisconnected := old.Idle > 0
+	isOlder := old.NotBefore.Before(next.NotBefore)
+	endedBeforeNextBegan := old.LastHandshake > next.FirstHandshake // These are ages, so the larger one is earlier.
+	return isDisconnected && isOlder && endedBeforeNextBegan
 }
 
 // latest returns the latest use of each certificate from each address, sorted by user and address.
