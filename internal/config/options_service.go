@@ -134,7 +134,7 @@ func featureOptions(c *Config) []*option {
 			name: "compaction-sleep-interval", value: duration{&c.Compaction.SleepInterval}, defaultText: "10ms",
 			flags: inherited,
 			help: "Minimum pause between compaction batches. After a slow batch, the pause can be up to three times as " +
-				"long. Each batch also waits until the previous one is on disk. With the default batch limit and interval, a batch that " +
+				"long. Each batch also waits until the previous one is on disk. A batch that " +
 				"would rewrite much of the database is split, and so is its pause. A longer interval than the default, " +
 				"or a lower compaction-batch-limit, also slows down the compaction's hash. 0 selects the default.",
 		},

@@ -132,9 +132,6 @@ func (a *applier) nextStepSize(c state.Counts) (limit, maxRows int) {
 	a.written = written
 	batch := a.options.CompactionBatch
 	limit = min(max(batch, keepUp), maxStepBatches*batch)
-	if batch != defaultCompactionBatch || a.options.CompactionPause != defaultCompactionPause {
-		return limit, limit // The operator has chosen the batches.
-	}
 	return limit, min(max(a.stepRows, keepUp), limit)
 }
 

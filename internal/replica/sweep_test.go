@@ -291,14 +291,22 @@ func TestStepIsSizedByThePreviousOne(t *testing.T) {
 	}
 }
 
-func TestExplicitBatchesAreNotSplit(t *testing.T) {
-	for _, o := range []Options{
-		{CompactionBatch: 10 * defaultCompactionBatch, CompactionPause: defaultCompactionPause},
-		{CompactionBatch: defaultCompactionBatch, CompactionPause: time.Second},
+func TestBatchLimitOnlyBoundsAStep(t *testing.T) {
+	for _, c := range []struct {
+		batch          int
+		pause          time.Duration
+		stepRows, want int
+	}{
+		{defaultCompactionBatch, defaultCompactionPause, 100, 100},
+		{defaultCompactionBatch + 1, defaultCompactionPause, 100, 100},
+		{defaultCompactionBatch, time.Second, 100, 100},
+		{10, defaultCompactionPause, 100, 10},
+		{10_000, defaultCompactionPause, 20_000, 10_000},
 	} {
-		a := &applier{environment: &environment{options: o}, sweepState: sweepState{stepRows: minStepRows}}
-		if _, rows := a.nextStepSize(state.Counts{}); rows != o.CompactionBatch {
-			t.Errorf("a step removes %d rows of a batch of %d", rows, o.CompactionBatch)
+		o := Options{CompactionBatch: c.batch, CompactionPause: c.pause}
+		a := &applier{environment: &environment{options: o}, sweepState: sweepState{stepRows: c.stepRows}}
+		if _, rows := a.nextStepSize(state.Counts{}); rows != c.want {
+			t.Errorf("%+v: a step removes %d rows", c, rows)
 		}
 	}
 }
