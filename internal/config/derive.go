@@ -265,7 +265,7 @@ func (l *loader) deriveFlush() {
 	}
 }
 
-// deriveRetention parses auto-compaction-retention according to the compaction mode. checkFeatures
+// deriveRetention parses auto-compaction-retention according to the compaction mode. checkCompaction
 // reports an invalid mode.
 func (l *loader) deriveRetention() {
 	c := &l.config.Compaction

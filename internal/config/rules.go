@@ -19,6 +19,10 @@ const (
 	maxSamplingRate      = 1_000_000
 	minFlush             = time.Millisecond
 	maxFlush             = time.Minute
+	maxInflight          = 1_000_000
+	minDefragInterval    = 100 * time.Millisecond // minimum auto-defrag-interval
+	minStallTimeout      = time.Second
+	maxBackupDays        = 36500
 )
 
 // rejectFunc records an error that involves the given options and attributes it to the first one
@@ -44,7 +48,7 @@ func (l *loader) reject(problem, suggestion string, options ...string) {
 func (l *loader) checkRules() {
 	for _, check := range []func(*Config, rejectFunc){
 		checkLog, checkBindable, checkUI, checkURLs, checkCluster, checkRaft, checkTLS, checkCertAuth,
-		checkFeatures, checkSpace, checkProxy,
+		checkCompaction, checkStore, checkPeriodicChecks, checkAuth, checkLimits, checkBackup, checkTracing, checkGates, checkProxy,
 	} {
 		check(l.config, l.reject)
 	}
@@ -69,6 +73,9 @@ func checkLog(c *Config, reject rejectFunc) {
 	case slices.Contains(outputs, "systemd/journal"):
 		reject(fmt.Sprintf("running with systemd/journal but other '--log-outputs' values (%q) are configured", outputs),
 			"use systemd/journal as the only output", "log-outputs")
+	}
+	if !slices.Contains([]string{"none", "writes", "all"}, c.Log.Audit) {
+		reject(fmt.Sprintf("%q is unknown", c.Log.Audit), "use none, writes or all", "audit-log")
 	}
 	if c.Log.Rotation {
 		checkRotation(c, reject)
@@ -110,6 +117,11 @@ func checkCluster(c *Config, reject rejectFunc) {
 		reject("--discovery-endpoints must not contain empty endpoints", "", "discovery-endpoints")
 	}
 	checkPair(d.CertFile, d.KeyFile, reject, "discovery-cert", "discovery-key")
+	checkNotNegative(c.Cluster.MaxLearners, reject, "max-learners")
+	if c.Healing.DeadAfter < time.Second {
+		reject(fmt.Sprintf("%v is too short", c.Healing.DeadAfter),
+			"want at least 1s; choose a time much longer than a reboot", "dead-after")
+	}
 }
 
 func checkRaft(c *Config, reject rejectFunc) {
@@ -133,7 +145,7 @@ func checkRaft(c *Config, reject rejectFunc) {
 	}
 }
 
-func checkFeatures(c *Config, reject rejectFunc) {
+func checkCompaction(c *Config, reject rejectFunc) {
 	switch c.Compaction.Mode {
 	case "periodic", "revision":
 	case "":
@@ -145,38 +157,11 @@ func checkFeatures(c *Config, reject rejectFunc) {
 	if c.Compaction.Window < 0 || c.Compaction.Revisions < 0 { // etcd would compact in a busy loop
 		reject(c.Compaction.Retention+" is out of range", "want 0 or more", "auto-compaction-retention")
 	}
-	const wrongRate = "distributed tracing configurition is not valid: (tracing sampling rate must be %s)" // etcd's spelling
-	switch rate := c.Tracing.SamplingRate; {
-	case c.Tracing.Enabled && rate < 0:
-		reject(fmt.Sprintf(wrongRate, "positive"), "", "distributed-tracing-sampling-rate", "enable-distributed-tracing")
-	case c.Tracing.Enabled && rate > maxSamplingRate:
-		reject(fmt.Sprintf(wrongRate, fmt.Sprint("less than ", maxSamplingRate)),
-			"", "distributed-tracing-sampling-rate", "enable-distributed-tracing")
-	}
-	if c.Gates.On(LeaseCheckpointPersist) && !c.Gates.On(LeaseCheckpoint) {
-		reject("enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint",
-			"", "feature-gates")
-	}
-	if c.Checks.CompactHashInterval <= 0 {
-		reject(fmt.Sprintf("--compact-hash-check-time must be >0 (set to %v)", c.Checks.CompactHashInterval),
-			"", "compact-hash-check-time")
-	}
-	if _, err := credential.ParseSpec(c.Auth.Token); err != nil { // an empty value is valid
-		reject(err.Error(),
-			"want simple, or jwt with its options: jwt,sign-method=RS256,pub-key=…,priv-key=…,ttl=5m", "auth-token")
-	}
-	if _, err := credential.ParseSystemUsers(c.Auth.SystemUsers); err != nil {
-		reject(strings.ReplaceAll(err.Error(), "\n", "; "), `want a list such as ["root=root", "alice=app"]`, "system-users")
-	}
-	checkNotNegative(c.Checks.CorruptInterval, reject, "corrupt-check-time")
-	checkNotNegative(c.Checks.DowngradeInterval, reject, "downgrade-check-time")
 	checkNotNegative(c.Compaction.SleepInterval, reject, "compaction-sleep-interval")
 	checkNotNegative(c.Compaction.BatchLimit, reject, "compaction-batch-limit")
-	checkNotNegative(c.Cluster.MaxLearners, reject, "max-learners")
-	if c.Healing.DeadAfter < time.Second {
-		reject(fmt.Sprintf("%v is too short", c.Healing.DeadAfter),
-			"want at least 1s; choose a time much longer than a reboot", "dead-after")
-	}
+}
+
+func checkStore(c *Config, reject rejectFunc) {
 	flush := c.Store.FlushInterval
 	if flush < minFlush || flush > maxFlush {
 		reject(fmt.Sprintf("%v is out of range", flush),
@@ -186,27 +171,6 @@ func checkFeatures(c *Config, reject rejectFunc) {
 		reject(fmt.Sprintf("%v contradicts backend-batch-interval %v, which means the same", flush, old),
 			"set only one of them", "flush-interval", "backend-batch-interval")
 	}
-}
-
-// checkNotNegative rejects a negative value, which would make etcd fail later.
-func checkNotNegative[T int | time.Duration](value T, reject rejectFunc, option string) {
-	if value < 0 {
-		reject(fmt.Sprintf("%v is out of range", value), "want 0 or more", option)
-	}
-}
-
-const (
-	maxInflight       = 1_000_000
-	minDefragInterval = 100 * time.Millisecond // minimum auto-defrag-interval
-	minStallTimeout   = time.Second
-	maxBackupDays     = 36500
-)
-
-// checkSpace validates the options for auditing, defragmentation, load limits and backups.
-func checkSpace(c *Config, reject rejectFunc) {
-	if !slices.Contains([]string{"none", "writes", "all"}, c.Log.Audit) {
-		reject(fmt.Sprintf("%q is unknown", c.Log.Audit), "use none, writes or all", "audit-log")
-	}
 	if p := c.Store.DefragFreePercent; p > 100 {
 		reject(fmt.Sprintf("%d is not a valid percentage", p), "use 0 to 100", "auto-defrag-free-percent")
 	}
@@ -215,9 +179,38 @@ func checkSpace(c *Config, reject rejectFunc) {
 			minDefragInterval)
 		reject(fmt.Sprintf("%v is too short", d), suggestion, "auto-defrag-interval")
 	}
+}
+
+func checkPeriodicChecks(c *Config, reject rejectFunc) {
+	if c.Checks.CompactHashInterval <= 0 {
+		reject(fmt.Sprintf("--compact-hash-check-time must be >0 (set to %v)", c.Checks.CompactHashInterval),
+			"", "compact-hash-check-time")
+	}
+	checkNotNegative(c.Checks.CorruptInterval, reject, "corrupt-check-time")
+	checkNotNegative(c.Checks.DowngradeInterval, reject, "downgrade-check-time")
+}
+
+func checkAuth(c *Config, reject rejectFunc) {
+	if _, err := credential.ParseSpec(c.Auth.Token); err != nil { // an empty value is valid
+		reject(err.Error(),
+			"want simple, or jwt with its options: jwt,sign-method=RS256,pub-key=…,priv-key=…,ttl=5m", "auth-token")
+	}
+	if _, err := credential.ParseSystemUsers(c.Auth.SystemUsers); err != nil {
+		reject(strings.ReplaceAll(err.Error(), "\n", "; "), `want a list such as ["root=root", "alice=app"]`, "system-users")
+	}
+}
+
+func checkLimits(c *Config, reject rejectFunc) {
 	if n := c.Limits.Inflight; n < 1 || n > maxInflight {
 		reject(fmt.Sprintf("%d is not between 1 and %d", n, maxInflight), "the default is 16384", "max-inflight-requests")
 	}
+	if d := c.Watch.StallTimeout; d != 0 && d < minStallTimeout {
+		reject(fmt.Sprintf("%v is too short", d),
+			fmt.Sprintf("use %v or more, or 0 to disable the timeout", minStallTimeout), "watch-stall-timeout")
+	}
+}
+
+func checkBackup(c *Config, reject rejectFunc) {
 	for _, target := range c.Backup.Targets {
 		if err := backup.CheckTarget(target); err != nil {
 			reject(err.Error(), "", "backup")
@@ -228,9 +221,30 @@ func checkSpace(c *Config, reject rejectFunc) {
 		reject(fmt.Sprintf("%d days exceeds the maximum of %d", n, maxBackupDays),
 			"backup-keep-all = 0 keeps everything", "backup-keep-all", "backup-keep-daily")
 	}
-	if d := c.Watch.StallTimeout; d != 0 && d < minStallTimeout {
-		reject(fmt.Sprintf("%v is too short", d),
-			fmt.Sprintf("use %v or more, or 0 to disable the timeout", minStallTimeout), "watch-stall-timeout")
+}
+
+func checkTracing(c *Config, reject rejectFunc) {
+	const wrongRate = "distributed tracing configurition is not valid: (tracing sampling rate must be %s)" // etcd's spelling
+	switch rate := c.Tracing.SamplingRate; {
+	case c.Tracing.Enabled && rate < 0:
+		reject(fmt.Sprintf(wrongRate, "positive"), "", "distributed-tracing-sampling-rate", "enable-distributed-tracing")
+	case c.Tracing.Enabled && rate > maxSamplingRate:
+		reject(fmt.Sprintf(wrongRate, fmt.Sprint("less than ", maxSamplingRate)),
+			"", "distributed-tracing-sampling-rate", "enable-distributed-tracing")
+	}
+}
+
+func checkGates(c *Config, reject rejectFunc) {
+	if c.Gates.On(LeaseCheckpointPersist) && !c.Gates.On(LeaseCheckpoint) {
+		reject("enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint",
+			"", "feature-gates")
+	}
+}
+
+// checkNotNegative rejects a negative value, which would make etcd fail later.
+func checkNotNegative[T int | time.Duration](value T, reject rejectFunc, option string) {
+	if value < 0 {
+		reject(fmt.Sprintf("%v is out of range", value), "want 0 or more", option)
 	}
 }
 
