@@ -75,3 +75,29 @@ func TestTruncatedRecordsAreRejected(t *testing.T) {
 		}
 	}
 }
+
+// The expected results are those of server/auth/store.go in etcd 3.5 and 3.7.
+func TestUnknownFieldsOfAUserSurviveOnlyAGrant(t *testing.T) {
+	const name, ops, root, unknown = "\x0a\x03ann", "\x1a\x03ops", "\x1a\x04root", "\x7a\x01x"
+	for operation, c := range map[string]struct {
+		change func(*Users, *store.Batch) error
+		want   string
+	}{
+		"grant":       {func(us *Users, b *store.Batch) error { return us.GrantRole("ann", Root, b) }, name + ops + root + unknown},
+		"revoke":      {func(us *Users, b *store.Batch) error { return us.RevokeRole("ann", "ops", b) }, name},
+		"delete role": {func(us *Users, b *store.Batch) error { return us.DeleteRole("ops", b) }, name},
+		"password":    {func(us *Users, b *store.Batch) error { return us.SetPassword("ann", []byte("p"), b) }, name + "\x12\x01p" + ops},
+	} {
+		m := memstore.New()
+		var before, after store.Batch
+		before.Put(store.AuthUsers, []byte("ann"), []byte(name+ops+unknown))
+		before.Put(store.AuthRoles, []byte("ops"), []byte("\x0a\x03ops"))
+		testkit.Must(t, m.Commit(store.ConsistentIndex{}, &before))
+		us := testkit.Value(Load(testkit.Value(m.Read())(t)))(t)
+		testkit.Must(t, c.change(us, &after))
+		testkit.Must(t, m.Commit(store.ConsistentIndex{}, &after))
+		if got := testkit.Value(m.Read())(t).Value(store.AuthUsers, []byte("ann")); string(got) != c.want {
+			t.Errorf("%s: the row is %q, want %q", operation, got, c.want)
+		}
+	}
+}

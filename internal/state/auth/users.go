@@ -14,6 +14,9 @@ import (
 
 // The methods that modify users retain their arguments, so the caller must not modify those
 // afterward. A method that returns an error has changed nothing.
+//
+// As in etcd, a grant keeps the fields of a record that this version does not know, whereas a revocation or a new
+// password drops them. The Hash RPC covers these rows, so they must equal those of an etcd member byte for byte.
 
 // AddUser adds a user. Options may be nil; with no_password the password is not stored.
 func (us *Users) AddUser(name string, password []byte, options *authpb.UserAddOptions, rows *store.Batch) error {
@@ -84,7 +87,7 @@ func (us *Users) GrantRole(name, role string, rows *store.Batch) error {
 	if slices.Contains(u.record.Roles, role) {
 		return nil
 	}
-	changed := proto.CloneOf(u.record) // preserves fields that a later version may have added
+	changed := proto.CloneOf(u.record)
 	changed.Roles = append(changed.Roles, role)
 	slices.Sort(changed.Roles)
 	us.setUser(changed, rows)
@@ -110,7 +113,7 @@ func (us *Users) RevokeRole(name, role string, rows *store.Batch) error {
 	return nil
 }
 
-// without returns the user's record without a role, and whether the user had the role.
+// without returns the user's record without a role and without unknown fields, and whether the user had the role.
 func (u *user) without(role string) (*authpb.User, bool) {
 	roles := slices.DeleteFunc(slices.Clone(u.record.Roles), func(r string) bool { return r == role })
 	changed := &authpb.User{Name: u.record.Name, Password: u.record.Password, Options: u.record.Options, Roles: roles}
