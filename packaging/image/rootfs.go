@@ -64,6 +64,7 @@ func (r release) rootFS(arch string) ([]entry, error) {
 		file("/etc/ssl/certs/ca-certificates.crt", 0o644, rootCertificates()),
 		file("/etc/passwd", 0o644, []byte(users)),
 		file("/etc/group", 0o644, []byte(groups)),
+		file("/.kvd-image", 0o644, nil), // for datadir.InImage
 	}
 	for _, program := range []string{"kvd", "kvctl"} {
 		binary, err := os.ReadFile(filepath.Join(r.dist, arch, program))

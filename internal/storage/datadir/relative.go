@@ -6,15 +6,24 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+
+	"kvd/internal/storage/vfs"
 )
 
-// imageWorkDir is the working directory of the container image.
-const imageWorkDir = "/var/lib/etcd"
+// These are the working directory of the container image, and a file that only the image has. See packaging/image.
+const (
+	imageWorkDir = "/var/lib/etcd"
+	imageMarker  = "/.kvd-image"
+)
 
-// InImage reports whether this process has the working directory of the container image.
+// InImage reports whether this process runs in the container image, with the image's working directory.
 func InImage() bool {
 	current, _ := os.Getwd()
-	return current == imageWorkDir
+	return inImage("/", current)
+}
+
+func inImage(root, workDir string) bool {
+	return workDir == imageWorkDir && vfs.Exists(filepath.Join(root, imageMarker))
 }
 
 // bitnamiDirs returns the default data directories of Bitnami's image and its older versions.

@@ -44,3 +44,15 @@ func TestImageDoesNotBootstrapBesideDataOfAnotherImage(t *testing.T) {
 		testkit.Must(t, errors.Join(checkOtherImages(root, root+dir), checkOtherImages(root, used)))
 	}
 }
+
+// etcd's units often have the image's working directory.
+func TestHostWithTheWorkingDirectoryOfTheImageIsNotTheImage(t *testing.T) {
+	root := t.TempDir()
+	if inImage(root, imageWorkDir) {
+		t.Error("a host counts as the image")
+	}
+	testkit.Must(t, os.WriteFile(root+imageMarker, nil, 0o600))
+	if !inImage(root, imageWorkDir) {
+		t.Error("the image is not recognized")
+	}
+}
