@@ -94,15 +94,19 @@ func TestDiscoveryRunsAtTheRefreshInterval(t *testing.T) {
 
 // This holds regardless of the refresh interval.
 func TestDiscoveryRunsEverySecondWhileNoMemberIsKnown(t *testing.T) {
-	t.Parallel()
-	f := &recordingFinder{err: errors.New("no member responds")}
-	p := New(Options{Refresh: time.Hour, Grace: time.Second},
-		Dependencies{Finder: f.Find, Log: slog.New(slog.DiscardHandler), Metrics: NewMetrics(prometheus.NewRegistry())})
-	ctx, cancel := context.WithCancel(context.Background())
-	ended := make(chan error, 1)
-	go func() { ended <- p.Run(ctx) }()
-	defer func() { cancel(); <-ended }()
-	testkit.Eventually(t, "discovery has run three times", func() bool { return len(f.times()) >= 3 })
+	synctest.Test(t, func(t *testing.T) {
+		f := &recordingFinder{err: errors.New("no member responds")}
+		p := New(Options{Refresh: time.Hour, Grace: time.Second},
+			Dependencies{Finder: f.Find, Log: slog.New(slog.DiscardHandler), Metrics: NewMetrics(prometheus.NewRegistry())})
+		ctx, cancel := context.WithTimeout(t.Context(), 2500*time.Millisecond)
+		defer cancel()
+		began := time.Now()
+		testkit.Must(t, p.Run(ctx))
+		want := []time.Time{began, began.Add(time.Second), began.Add(2 * time.Second)}
+		if got := f.times(); !slices.EqualFunc(got, want, time.Time.Equal) {
+			t.Errorf("discovery ran at %v, want %v", got, want)
+		}
+	})
 }
 
 // An endpoint is ejected only if there is another one.

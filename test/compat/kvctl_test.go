@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"os/exec"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -54,7 +55,13 @@ func TestKvctlReportsClusterState(t *testing.T) {
 
 func checkStatus(t *testing.T, run func(string) (string, error), up int, health string) {
 	t.Helper()
-	out, err := run("status -w json")
+	var out string
+	var err error
+	testkit.Eventually(t, "a member leads", func() bool { // A leader that was lost may not have been replaced yet.
+		out, err = run("status -w json")
+		var listed struct{ Members []struct{ Role string } }
+		return json.Unmarshal([]byte(out), &listed) == nil && slices.Contains(listed.Members, struct{ Role string }{"leader"})
+	})
 	var got struct {
 		Health   string
 		Revision int64
@@ -74,8 +81,7 @@ func checkStatus(t *testing.T, run func(string) (string, error), up int, health 
 			t.Errorf("member %+v", m)
 		}
 	}
-	// A leader that was lost may not have been replaced yet.
-	if got.Health != health && roles["leader"] == 1 || roles["down"] != 3-up || got.Revision != 8 || got.Alarms[0] != "none" {
+	if got.Health != health || roles["leader"] != 1 || roles["down"] != 3-up || got.Revision != 8 || got.Alarms[0] != "none" {
 		t.Errorf("status: %+v", got)
 	}
 }
