@@ -73,10 +73,7 @@ func runAuthStatus(p *program, cmd *cobra.Command, args []string) error {
 // emptyView prints a response that contains only a header. Its simple format is a fixed
 // confirmation message.
 type emptyView struct {
-	resp interface {
-		proto.Message
-		GetHeader() *pb.ResponseHeader
-	}
+	resp response
 	text string
 }
 

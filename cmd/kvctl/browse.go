@@ -216,7 +216,7 @@ All keys are read at one revision. Like grep, find exits with 1 if nothing match
 			}
 			return c.Find(ctx, parts, q, func(key string) error {
 				found = true
-				return p.print(lineView{browse.Escape(key) + "\n", map[string]browse.Key{"key": browse.Key(key)}})
+				return p.print(lineView{browse.Escape(key) + "\n", foundKey{browse.Key(key)}})
 			})
 		})
 		if err != nil || found {
@@ -227,6 +227,10 @@ All keys are read at one revision. Like grep, find exits with 1 if nothing match
 		}
 		return &cli.Error{Code: cli.ExitError}
 	})
+}
+
+type foundKey struct {
+	Key browse.Key `json:"key"`
 }
 
 func newHistoryCommand(p *program) *cobra.Command {

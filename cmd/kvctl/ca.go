@@ -37,7 +37,7 @@ copies. In that case, back up <data-dir>/authority.`,
 			if err != nil {
 				return err
 			}
-			return s.printLine("%s", describePolicy(now))
+			return printPolicy(s, now)
 		}),
 	}
 	cmd.Flags().StringVar(&wanted.Signers, "signers", "", "which members hold the CA keys: one, or several for every voter")
@@ -46,13 +46,20 @@ copies. In that case, back up <data-dir>/authority.`,
 	return cmd
 }
 
-func describePolicy(a adminclient.Policy) string {
+type policyOutput struct {
+	Signers   string   `json:"signers"`
+	Life      float64  `json:"certificate_life_seconds"`
+	Available []string `json:"available_signers"`
+}
+
+func printPolicy(s *session, a adminclient.Policy) error {
 	signers := cmp.Or(a.Signers, "one (not configured; with --signers=several the CA survives the loss of a host)")
-	lines := []string{"Signers: " + signers, "Member certificate lifetime: " + a.Validity}
+	text := "Signers: " + signers + "\nMember certificate lifetime: " + a.Validity
 	if a.SignerNames != nil {
-		lines = append(lines, "Available signers: "+strings.Join(a.SignerNames, ", "))
+		text += "\nAvailable signers: " + strings.Join(a.SignerNames, ", ")
 	}
-	return strings.Join(lines, "\n")
+	life, _ := time.ParseDuration(a.Validity) // The member has formatted a duration.
+	return s.printResult(policyOutput{cmp.Or(a.Signers, "one"), life.Seconds(), orEmpty(a.SignerNames)}, "%s", text)
 }
 
 func newCertifyCommand(p *program) *cobra.Command {
@@ -101,34 +108,35 @@ Revoking a renewable certificate revokes its key, and thus every certificate for
 
 A key is never certified again once one of its certificates is revoked, so
 "kvctl client-certificate" replaces it.`,
-		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
-			if len(args) != 1 || args[0] == "" {
-				return cli.Failf(cli.ExitBadArgs, "revoke takes one user name or serial number, but got %d arguments", len(args))
-			}
-			s, err := p.prepare(cmd)
-			if err != nil {
-				return err
-			}
-			revoked, err := s.caClient().Revoke(args[0], s.Timeout/2)
-			if err != nil {
-				return err
-			}
-			return printRevocations(s, revoked)
-		}),
+		Run: p.runInSession(runRevoke),
 	}
 }
 
-func printRevocations(s *session, revoked []adminclient.Revocation) error {
-	var pending []string
-	for _, r := range revoked {
-		pending = r.Pending
-		if err := s.printLine("Revoked: %s, until %s, serial %s", r.Of, r.NotAfter.Local().Format(time.DateTime), r.Serial); err != nil {
-			return err
-		}
+type revokeOutput struct {
+	Revoked []listedCertificate `json:"revoked"`
+	Pending []string            `json:"pending_members"`
+}
+
+func runRevoke(s *session, cmd *cobra.Command) error {
+	if cmd.Flags().Arg(0) == "" {
+		return cli.Failf(cli.ExitBadArgs, "revoke takes one user name or serial number, but got %d arguments", cmd.Flags().NArg())
 	}
-	if len(pending) > 0 {
+	revoked, err := s.caClient().Revoke(cmd.Flags().Arg(0), s.Timeout/2)
+	if err != nil {
+		return err
+	}
+	var text outputBuffer
+	output := revokeOutput{[]listedCertificate{}, []string{}}
+	for _, r := range revoked {
+		text.linef("Revoked: %s, until %s, serial %s", r.Of, r.NotAfter.Local().Format(time.DateTime), r.Serial)
+		output = revokeOutput{append(output.Revoked, listedCertificate(r.Entry)), orEmpty(r.Pending)}
+	}
+	if err := s.printText(output, text.String()); err != nil {
+		return err
+	}
+	if len(output.Pending) > 0 {
 		s.warnf("Warning: these members have not confirmed the revocation: %s. A signer with quorum keeps sending it; "+
-			"repeat this command in a minute to check.\n", strings.Join(pending, ", "))
+			"repeat this command in a minute to check.\n", strings.Join(output.Pending, ", "))
 	}
 	s.printHint(`the user's password and any other certificates still work; see "kvctl user passwd" and "kvctl user delete"`)
 	return nil

@@ -78,13 +78,10 @@ func withExitCode(code int, err error) error {
 	return &e
 }
 
-// runInSession adapts a command to cobra. It suits commands that take no arguments and create their
-// own clients, if they need any.
+// runInSession adapts a command to cobra. It suits commands that need no checks before prepare, and
+// create their own clients, if they need any.
 func (p *program) runInSession(do func(*session, *cobra.Command) error, views ...view) func(*cobra.Command, []string) {
-	return p.run(func(p *program, cmd *cobra.Command, args []string) error {
-		if err := noArguments(cmd.Name(), args); err != nil {
-			return err
-		}
+	return p.run(func(p *program, cmd *cobra.Command, _ []string) error {
 		s, err := p.prepare(cmd, views...)
 		if err != nil {
 			return err

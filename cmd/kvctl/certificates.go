@@ -72,48 +72,34 @@ renewed automatically, so export them again before they expire.`,
 	return cmd
 }
 
+type listedCertificate struct {
+	Of       string    `json:"subject"`
+	For      string    `json:"purpose"`
+	NotAfter time.Time `json:"expires,omitzero"`
+	Note     string    `json:"note,omitempty"`
+	Serial   string    `json:"serial,omitempty"`
+}
+
 func listCertificates(s *session) error {
 	all, err := s.caClient().List()
 	if err != nil {
 		return err
 	}
-	if s.globals.format == "json" {
-		return s.print(certificatesView(all))
-	}
-	var out outputBuffer // All other formats print the table.
-	certificatesView(all).simple(&out)
-	return s.write(out.Bytes())
-}
-
-// certificatesView is the view of "cluster certificates".
-type certificatesView []adminclient.Entry
-
-func (v certificatesView) json(bool) any {
-	type entry struct {
-		Of       string    `json:"subject"`
-		For      string    `json:"purpose"`
-		NotAfter time.Time `json:"expires,omitzero"`
-		Note     string    `json:"note,omitempty"`
-		Serial   string    `json:"serial,omitempty"`
-	}
-	all := make([]entry, len(v))
-	for i, e := range v {
-		all[i] = entry(e)
-	}
-	return all
-}
-
-func (v certificatesView) simple(out *outputBuffer) {
+	list := []listedCertificate{}
 	rows := [][]string{{"SUBJECT", "PURPOSE", "EXPIRES", "REMAINING", ""}}
 	now := time.Now()
-	for _, e := range v {
+	for _, e := range all {
 		ends := "-"
 		if !e.NotAfter.IsZero() {
 			ends = e.NotAfter.Local().Format(time.DateTime)
 		}
+		list = append(list, listedCertificate(e))
 		rows = append(rows, []string{escaped(e.Of), e.For, ends, doctor.Remaining(e.NotAfter, now), certificateRemark(e)})
 	}
-	out.WriteString(table.AlignColumns(rows))
+	if s.globals.format == "json" { // also under the name etcdctl
+		return s.writeJSON(list)
+	}
+	return s.write(s.out, []byte(table.AlignColumns(rows)))
 }
 
 // exportOptions holds the flags of "cluster certificates --export".
@@ -152,7 +138,7 @@ func (o *exportOptions) run(s *session) error {
 	if err != nil {
 		return err
 	}
-	return s.printLine("etcdctl, as %s:\n\n%s\nkube-apiserver, as %[1]s:\n\n%[3]s",
+	return s.printResult(newIssuedOutput(o.user, files, endpoints), "etcdctl, as %s:\n\n%s\nkube-apiserver, as %[1]s:\n\n%[3]s",
 		o.user, etcdctlFlags(files, endpoints), kubernetesFlags(files, endpoints))
 }
 

@@ -96,30 +96,24 @@ func deleteCheckKeys(s *session, c *clientv3.Client, o *checkOptions) error {
 	if err != nil {
 		return fmt.Errorf("cleanup failed during key deletion; retry with \"kvctl del --prefix %s\": %w", shell.Quote(o.prefix), err)
 	}
+	// An output error must not stop the cleanup. It recurs when the result is printed.
+	announce := func(format string, arg any) { _ = s.printLine(format, arg) }
 	if o.compact {
-		if err := s.printLine("Compacting with revision %d", resp.Header.GetRevision()); err != nil {
-			return err
-		}
+		announce("Compacting with revision %d", resp.Header.GetRevision())
 		if _, err := c.Compact(ctx, resp.Header.GetRevision(), clientv3.WithCompactPhysical()); err != nil {
 			return err
 		}
-		if err := s.printLine("Compacted with revision %d", resp.Header.GetRevision()); err != nil {
-			return err
-		}
+		announce("Compacted with revision %d", resp.Header.GetRevision())
 	}
 	if !o.defrag {
 		return nil
 	}
 	for _, e := range s.Spec.Endpoints {
-		if err := s.printLine("Defragmenting %q", e); err != nil {
-			return err
-		}
+		announce("Defragmenting %q", e)
 		if _, err := c.Defragment(ctx, e); err != nil {
 			return err
 		}
-		if err := s.printLine("Defragmented %q", e); err != nil {
-			return err
-		}
+		announce("Defragmented %q", e)
 	}
 	return nil
 }
@@ -150,6 +144,13 @@ func (o *checkOptions) command(check func(*session, loadtest.Clients, loadtest.W
 	}
 }
 
+type perfOutput struct {
+	Passed    bool    `json:"passed"`
+	Rate      float64 `json:"writes_per_second"`
+	Slowest   float64 `json:"slowest_seconds"`
+	Deviation float64 `json:"stddev_seconds"`
+}
+
 func (o *checkOptions) runPerf(s *session, all loadtest.Clients, load loadtest.Workload) error {
 	ctx, cancel := cli.InterruptContext()
 	defer cancel()
@@ -164,7 +165,7 @@ func (o *checkOptions) runPerf(s *session, all loadtest.Clients, load loadtest.W
 	}
 	lines, passed := t.Verdict(load.WritesPerSecond)
 	end := map[bool]string{true: "PASS", false: "FAIL"}[passed]
-	if err := s.printLine("%s\n%s", strings.Join(lines, "\n"), end); err != nil {
+	if err := s.printResult(perfOutput{passed, t.Rate(), t.Slowest(), t.Deviation()}, "%s\n%s", strings.Join(lines, "\n"), end); err != nil {
 		return err
 	}
 	if !passed {
@@ -175,6 +176,10 @@ func (o *checkOptions) runPerf(s *session, all loadtest.Clients, load loadtest.W
 		}
 	}
 	return nil
+}
+
+type scaleOutput struct {
+	Bytes int64 `json:"memory_bytes"`
 }
 
 func (o *checkOptions) runScale(s *session, all loadtest.Clients, load loadtest.Workload) error {
@@ -201,5 +206,5 @@ func (o *checkOptions) runScale(s *session, all loadtest.Clients, load loadtest.
 	case t.Failed():
 		return cmp.Or[error](s.printLine("%s", strings.Join(t.ErrorLines(), "\n")), &cli.Error{Code: cli.ExitError})
 	}
-	return s.printLine("PASS: Approximate system memory used : %.2f MB.", (after-before)/(1<<20))
+	return s.printResult(scaleOutput{int64(after - before)}, "PASS: Approximate system memory used : %.2f MB.", (after-before)/(1<<20))
 }

@@ -123,11 +123,18 @@ func (o *clientCertificateOptions) check(args []string) error {
 	return errors.Join(errs...)
 }
 
+type renewalOutput struct {
+	User    string    `json:"user"`
+	Renewed bool      `json:"renewed"`
+	Expires time.Time `json:"expires"`
+	Due     time.Time `json:"next_renewal"`
+}
+
 // renewCertificate implements --renew. It ignores the environment, because the directory names the cluster.
 func renewCertificate(p *program, cmd *cobra.Command, args []string, dir string) error {
 	var surplus []string
 	cmd.Flags().Visit(func(f *pflag.Flag) {
-		if !slices.Contains([]string{"renew", "dir", "command-timeout"}, f.Name) {
+		if !slices.Contains([]string{"renew", "dir", "command-timeout", "write-out"}, f.Name) {
 			surplus = append(surplus, "--"+f.Name)
 		}
 	})
@@ -146,11 +153,26 @@ func renewCertificate(p *program, cmd *cobra.Command, args []string, dir string)
 		return err
 	}
 	expiry := r.NotAfter.Local().Format(time.DateTime)
+	output := renewalOutput{r.User, r.Renewed, r.NotAfter, r.DueAt()}
 	if r.Renewed {
-		return p.printLine("Renewed the certificate for %s. It is valid until %s.", r.User, expiry)
+		return p.printResult(output, "Renewed the certificate for %s. It is valid until %s.", r.User, expiry)
 	}
-	return p.printLine("The certificate for %s is valid until %s, and will be renewed after %s.",
+	return p.printResult(output, "The certificate for %s is valid until %s, and will be renewed after %s.",
 		r.User, expiry, r.DueAt().Local().Format(time.DateTime))
+}
+
+type issuedOutput struct {
+	User      string    `json:"user"`
+	Cert      string    `json:"cert_file"`
+	Key       string    `json:"key_file"`
+	CA        string    `json:"ca_file"`
+	Expires   time.Time `json:"expires"`
+	Changed   bool      `json:"changed"`
+	Endpoints []string  `json:"endpoints,omitempty"`
+}
+
+func newIssuedOutput(user string, f *adminclient.ClientFiles, endpoints []string) issuedOutput {
+	return issuedOutput{user, f.Cert, f.Key, f.CA, f.NotAfter, !f.Unchanged, endpoints}
 }
 
 func (o *clientCertificateOptions) run(s *session, user string) error {
@@ -184,7 +206,7 @@ func (o *clientCertificateOptions) run(s *session, user string) error {
 	}
 	s.adviseDeployment(files)
 	if o.purpose == "" && !o.renewable {
-		return nil
+		return s.printText(newIssuedOutput(user, files, nil), "")
 	}
 	dir.Endpoints, err = s.clientURLs()
 	if err != nil {
@@ -195,7 +217,7 @@ func (o *clientCertificateOptions) run(s *session, user string) error {
 			return cli.Fail(cli.ExitIO, err)
 		}
 	}
-	return s.printLine("%s", o.instructions(files, dir))
+	return s.printResult(newIssuedOutput(user, files, dir.Endpoints), "%s", o.instructions(files, dir))
 }
 
 func (o *clientCertificateOptions) writesContext() bool { return o.renewable || o.purpose == "kvctl" }
@@ -244,8 +266,8 @@ func (o *clientCertificateOptions) seal(s *session, out adminclient.OutputDir, u
 		return withFileExitCode(err)
 	}
 	defer s.adviseDeployment(files)
-	return s.printLine("Certificate for %s, valid until %s.\nAdd these lines to the application's unit. "+
-		"The files appear in $CREDENTIALS_DIRECTORY.\n\n"+
+	return s.printResult(newIssuedOutput(user, files, nil), "Certificate for %s, valid until %s.\n"+
+		"Add these lines to the application's unit. The files appear in $CREDENTIALS_DIRECTORY.\n\n"+
 		"  LoadCredential=%[1]s.crt:%[3]s\n  LoadCredential=ca.crt:%[4]s\n  LoadCredentialEncrypted=%[1]s.key:%[5]s\n",
 		user, files.NotAfter.Local().Format(time.DateTime), files.Cert, files.CA, files.Key)
 }

@@ -1,9 +1,7 @@
 package main
 
 import (
-	"bufio"
 	"context"
-	"slices"
 	"strings"
 	"time"
 
@@ -11,7 +9,6 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/base/bounded"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/pki/adminclient"
 )
@@ -32,26 +29,21 @@ can create join tokens. Signing and revoking require a member that holds the CA 
 	var uses int
 	invite := &cobra.Command{
 		Use: "invite", Short: "Creates a join token for adding hosts to the cluster",
-		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
-			create := func(c adminclient.Client) (adminclient.JoinToken, error) { return c.CreateJoinToken(ttl, uses) }
-			return manageJoinTokens(p, cmd, args, 0, create, showToken)
+		Run: p.runInSession(func(s *session, _ *cobra.Command) error {
+			token, err := s.caClient().CreateJoinToken(ttl, uses)
+			if err != nil {
+				return err
+			}
+			return s.printResult(newJoinTokenOutput(token), "Run this on the new host before %s:\n\n  %s\n",
+				token.Expires.Local().Format(time.DateTime), adminclient.JoinCommand(token.Token))
 		}),
 	}
 	invite.Flags().DurationVar(&ttl, "ttl", time.Hour, "time until the token expires")
 	invite.Flags().IntVar(&uses, "uses", 1, "number of hosts that can join with the token")
 	list := &cobra.Command{
-		Use: "invitations", Short: "Lists unexpired join tokens, without their secrets",
-		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
-			return manageJoinTokens(p, cmd, args, 0, adminclient.Client.JoinTokens, showJoinTokens)
-		}),
+		Use: "invitations", Short: "Lists unexpired join tokens, without their secrets", Run: p.runInSession(listJoinTokens),
 	}
-	uninvite := &cobra.Command{
-		Use: "uninvite ID", Short: "Revokes a join token",
-		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
-			revoke := func(c adminclient.Client) (adminclient.JoinToken, error) { return c.RevokeJoinToken(args[0]) }
-			return manageJoinTokens(p, cmd, args, 1, revoke, showRevoked)
-		}),
-	}
+	uninvite := &cobra.Command{Use: "uninvite ID", Short: "Revokes a join token", Run: p.runInSession(revokeJoinToken)}
 	group.AddCommand(
 		newAuthorityCommand(p), newCertificatesCommand(p), newRotateCommand(p), newCertifyCommand(p), newRevokeCommand(p),
 		newClusterRestartCommand(p), newRaiseVersionCommand(p), invite, list, uninvite,
@@ -59,44 +51,43 @@ can create join tokens. Signing and revoking require a member that holds the CA 
 	return group
 }
 
-func showToken(p *program, i adminclient.JoinToken) error {
-	return p.printLine("Run this on the new host before %s:\n\n  %s\n",
-		i.Expires.Local().Format(time.DateTime), adminclient.JoinCommand(i.Token))
+type joinTokenOutput struct {
+	ID      string    `json:"id"`
+	Token   string    `json:"token,omitempty"`
+	Expires time.Time `json:"expires"`
+	Uses    int       `json:"uses"`
+	Joiners []string  `json:"joiners"`
 }
 
-func showJoinTokens(p *program, all []adminclient.JoinToken) error {
-	for _, i := range all {
-		expiry := i.Expires.Local().Format(time.DateTime)
-		err := p.printLine("%s, until %s, %d of %d used %s", i.ID, expiry, len(i.Joiners), i.Uses, strings.Join(i.Joiners, " "))
-		if err != nil {
-			return err
-		}
-	}
-	return nil
+func newJoinTokenOutput(t adminclient.JoinToken) joinTokenOutput {
+	return joinTokenOutput{t.ID, t.Token, t.Expires, t.Uses, orEmpty(t.Joiners)}
 }
 
-func showRevoked(p *program, i adminclient.JoinToken) error {
-	return p.printLine("Join token %s revoked", i.ID)
-}
-
-// manageJoinTokens sends a request about join tokens to the local member and prints the response
-// with show. The command must have exactly wanted arguments.
-func manageJoinTokens[A any](
-	p *program, cmd *cobra.Command, args []string, wanted int, send func(adminclient.Client) (A, error),
-	show func(*program, A) error,
-) error {
-	if len(args) != wanted || slices.Contains(args, "") {
-		return cli.Failf(cli.ExitBadArgs, "%s takes %d arguments", cmd.CommandPath(), wanted)
-	}
-	s, err := p.prepare(cmd)
+func listJoinTokens(s *session, _ *cobra.Command) error {
+	all, err := s.caClient().JoinTokens()
 	if err != nil {
 		return err
 	}
-	response, err := send(s.caClient())
+	var text outputBuffer
+	list := []joinTokenOutput{}
+	for _, t := range all {
+		expiry := t.Expires.Local().Format(time.DateTime)
+		text.linef("%s, until %s, %d of %d used %s", t.ID, expiry, len(t.Joiners), t.Uses, strings.Join(t.Joiners, " "))
+		list = append(list, newJoinTokenOutput(t))
+	}
+	return s.printText(list, text.String())
+}
+
+func revokeJoinToken(s *session, cmd *cobra.Command) error {
+	id := cmd.Flags().Arg(0)
+	if id == "" {
+		return cli.Failf(cli.ExitBadArgs, "%s takes 1 arguments", cmd.CommandPath())
+	}
+	token, err := s.caClient().RevokeJoinToken(id)
 	if err != nil {
 		return err
 	}
-	return show(p, response)
+	return s.printResult(newJoinTokenOutput(token), "Join token %s revoked", token.ID)
 }
 
 func newRaiseVersionCommand(p *program) *cobra.Command {
@@ -119,6 +110,11 @@ and requires the root role if authentication is enabled.`,
 	return cmd
 }
 
+type raiseOutput struct {
+	From string `json:"previous_version"`
+	To   string `json:"version"`
+}
+
 func runRaiseVersion(p *program, s *session, yes bool) error {
 	var from, to string
 	raise := func(dryRun bool) error {
@@ -132,13 +128,12 @@ func runRaiseVersion(p *program, s *session, yes bool) error {
 		return err
 	}
 	if from == to {
-		return p.printLine("The cluster version is already %s.", to)
+		return p.printResult(raiseOutput{from, to}, "The cluster version is already %s.", to)
 	}
 	p.warnf("Raising the cluster version from %s to %s ends the easy rollback: "+
 		"etcd %[1]s will no longer start on the members' data.\n", from, to)
 	if !yes {
-		p.warnf("Raise it? [y/N] ")
-		reply, _ := bounded.ReadLine(bufio.NewReader(p.in), bounded.ReplyBytes) // a read error counts as "no"
+		reply, _ := cli.Ask(context.Background(), p.in, p.errs, "Raise it? [y/N] ") // a read error counts as "no"
 		if !cli.IsYes(reply) {
 			return cli.Failf(cli.ExitError, "canceled; the cluster version is still %s. Use --yes to skip the confirmation", from)
 		}
@@ -146,5 +141,5 @@ func runRaiseVersion(p *program, s *session, yes bool) error {
 	if err := raise(false); err != nil {
 		return err
 	}
-	return p.printLine("The cluster version is now %s.", to)
+	return p.printResult(raiseOutput{from, to}, "The cluster version is now %s.", to)
 }

@@ -190,6 +190,9 @@ func (w *twin) run(t *testing.T, m *member, line string, s step) (result, []stri
 		return result{}, nil, err
 	}
 	environ := w.environ(m, line, s)
+	if textDespiteJSON.MatchString(line) {
+		environ = append(environ, "NAME=etcdctl")
+	}
 	var ran result
 	var files []string
 	// This command creates no file in its working directory.
@@ -240,6 +243,9 @@ func (w *twin) environ(m *member, line string, s step) []string {
 func (w *twin) start(ctx context.Context, dir string, environ, words []string, s step) (result, []string, error) {
 	cmd := exec.CommandContext(ctx, w.binary, words...)
 	cmd.Dir = dir
+	if slices.Contains(environ, "NAME=etcdctl") {
+		cmd.Args[0] = "etcdctl"
+	}
 	cmd.Env = slices.Concat(environ, w.env, quickStart())
 	var out, errs testkit.Log
 	cmd.Stdout, cmd.Stderr = &out, &errs

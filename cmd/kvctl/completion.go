@@ -38,6 +38,9 @@ PowerShell:     kvctl completion powershell | Out-String | Invoke-Expression
 		ValidArgs:             []string{"bash", "zsh", "fish", "powershell"},
 		Args:                  cobra.MatchAll(cobra.ExactArgs(1), cobra.OnlyValidArgs),
 		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
+			if p.isJSON && cmd.Flags().Changed("write-out") { // A profile that sets the variable may also load the script.
+				return cli.UnsupportedFormat("json")
+			}
 			root := cmd.Root()
 			generate := map[string]func() error{
 				"bash":       func() error { return root.GenBashCompletionV2(p.out, true) },

@@ -300,8 +300,15 @@ func plainErrors(text string) string {
 
 // runInProcess runs kvctl in this process.
 func runInProcess(_ *testing.T, k exchange, args []string) result {
+	if textDespiteJSON.MatchString(k.source) {
+		k.env = append(slices.Clone(k.env), "NAME=etcdctl")
+	}
 	return runWith(k.env, k.stdin(), args)
 }
+
+// textDespiteJSON matches the command lines for which etcdctl prints text. kvctl does so only under that name.
+var textDespiteJSON = regexp.MustCompile(
+	`^(auth (en|dis)able|compaction|defrag|snapshot save|txn -i|user get .*--detail|watch .*--progress-notify).* -w json`)
 
 func runWith(environ []string, stdin string, args []string) result {
 	var out, errs bytes.Buffer

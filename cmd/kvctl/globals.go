@@ -88,6 +88,14 @@ func (p *program) maxRequestBytes() int64 {
 	return min(limit, bounded.MessageBytes)
 }
 
+// requestedFormat returns the output format, also to a command that prompts or prints without having called prepare.
+func (p *program) requestedFormat(cmd *cobra.Command) string {
+	if cmd.Flags().Changed("write-out") {
+		return p.globals.format
+	}
+	return cmp.Or(p.getenv("KVCTL_WRITE_OUT"), p.getenv("ETCDCTL_WRITE_OUT"))
+}
+
 // maxInputBytes limits the input for one request. An escape sequence takes up to ten characters for a byte.
 func (p *program) maxInputBytes() int64 { return max(bounded.FileBytes, 10*p.maxRequestBytes()) }
 
@@ -158,7 +166,7 @@ func newOptionsCommand(p *program) *cobra.Command {
 				visible.Hidden = false
 				shown.AddFlag(&visible)
 			})
-			return p.write([]byte("The following options can be passed to any command:\n\n" + cli.WrapHelp(shown.FlagUsages())))
+			return p.write(p.textOutput(), []byte("The following options can be passed to any command:\n\n"+cli.WrapHelp(shown.FlagUsages())))
 		}),
 	}
 }

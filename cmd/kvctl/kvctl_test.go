@@ -19,6 +19,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/jsonoutput"
 	"kvd/internal/testkit/markdown"
 )
 
@@ -53,6 +54,7 @@ func TestTheReferenceIsCurrent(t *testing.T) {
 	var chapter strings.Builder
 	markdown.Chapter(&chapter, newRootCommand(&program{}, ""), 2)
 	want := testkit.Value(markdown.Fill(string(page), "kvctl", chapter.String()))(t)
+	want = testkit.Value(markdown.Fill(want, "kvctl-json", jsonoutput.Table(jsonRows())))(t)
 	if *update {
 		testkit.Must(t, os.WriteFile(file, []byte(want), 0o644))
 	} else if want != string(page) {

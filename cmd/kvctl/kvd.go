@@ -66,8 +66,9 @@ func runFileCommand(p *program, cmd *cobra.Command, args []string) error {
 	for c := cmd; c.HasParent(); c = c.Parent() {
 		words = slices.Insert(words, 0, c.Name())
 	}
+	hasOutput := !p.etcdctl || cmd.Name() == "status"
 	cmd.Flags().VisitAll(func(f *pflag.Flag) {
-		if f.Changed && (f.Name == "write-out" || cmd.InheritedFlags().Lookup(f.Name) == nil) {
+		if f.Changed && (f.Name == "write-out" && hasOutput || cmd.InheritedFlags().Lookup(f.Name) == nil) {
 			words = append(words, "--"+f.Name+"="+f.Value.String())
 		}
 	})

@@ -68,12 +68,13 @@ func runLeaseGrant(p *program, cmd *cobra.Command, args []string) error {
 	if err != nil {
 		return &cli.Error{Code: cli.ExitBadArgs, Err: fmt.Errorf("bad TTL (%w)", err), Hint: "the TTL is a number of seconds, such as 60"}
 	}
-	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (grantView, error) {
+	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (ttlView, error) {
 		resp, err := c.Grant(ctx, ttl)
 		if err != nil {
-			err = fmt.Errorf("failed to grant lease (%w)", err)
+			return ttlView{}, fmt.Errorf("failed to grant lease (%w)", err)
 		}
-		return grantView{resp}, err
+		granted := &pb.LeaseGrantResponse{Header: resp.ResponseHeader, ID: int64(resp.ID), TTL: resp.TTL, Error: resp.Error}
+		return ttlView{granted, resp, "lease %016x granted with TTL(%ds)"}, nil
 	})
 }
 
@@ -118,7 +119,7 @@ func runLeaseKeepAlive(p *program, cmd *cobra.Command, args []string, once bool)
 	if err != nil {
 		return err
 	}
-	s, c, err := p.open(cmd, keepAliveView{})
+	s, c, err := p.open(cmd, ttlView{})
 	if err != nil {
 		return err
 	}
@@ -130,7 +131,7 @@ func runLeaseKeepAlive(p *program, cmd *cobra.Command, args []string, once bool)
 		if err != nil {
 			return s.streamFailed(c, cli.ExitBadConnection, err)
 		}
-		return p.print(keepAliveView{resp})
+		return p.print(renewalView(resp))
 	}
 	if err := keepAlive(s, c, id); err != nil {
 		return err
@@ -152,49 +153,37 @@ func keepAlive(s *session, c *clientv3.Client, id clientv3.LeaseID) error {
 		if err != nil {
 			return s.clusterError(cli.ExitError, err)
 		}
-		if err := s.print(keepAliveView{resp}); err != nil {
+		if err := s.print(renewalView(resp)); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-type grantView struct{ *clientv3.LeaseGrantResponse }
-
-func (v grantView) simple(out *outputBuffer) {
-	out.linef("lease %016x granted with TTL(%ds)", v.ID, v.TTL)
+// ttlView is the view of a lease that was granted or renewed.
+type ttlView struct {
+	resp interface {
+		response
+		GetID() int64
+		GetTTL() int64
+	}
+	object any    // the client library's form of resp
+	format string // takes the ID and the TTL
 }
 
-func (v grantView) fields(out *outputBuffer) {
-	out.header(v.ResponseHeader)
-	out.lease("ID", int64(v.ID))
-	out.line(`"TTL" :`, v.TTL)
+func renewalView(r *clientv3.LeaseKeepAliveResponse) ttlView {
+	renewed := &pb.LeaseKeepAliveResponse{Header: r.ResponseHeader, ID: int64(r.ID), TTL: r.TTL}
+	return ttlView{renewed, r, "lease %016x keepalived with TTL(%d)"}
 }
 
-func (v grantView) json(bool) any { return v.LeaseGrantResponse }
+func (v ttlView) simple(out *outputBuffer) { out.linef(v.format, v.resp.GetID(), v.resp.GetTTL()) }
+func (v ttlView) json(bool) any            { return v.object }
+func (v ttlView) message() proto.Message   { return v.resp }
 
-func (v grantView) message() proto.Message {
-	return &pb.LeaseGrantResponse{Header: v.ResponseHeader, ID: int64(v.ID), TTL: v.TTL, Error: v.Error}
-}
-
-type keepAliveView struct {
-	*clientv3.LeaseKeepAliveResponse
-}
-
-func (v keepAliveView) simple(out *outputBuffer) {
-	out.linef("lease %016x keepalived with TTL(%d)", v.ID, v.TTL)
-}
-
-func (v keepAliveView) fields(out *outputBuffer) {
-	out.header(v.ResponseHeader)
-	out.lease("ID", int64(v.ID))
-	out.line(`"TTL" :`, v.TTL)
-}
-
-func (v keepAliveView) json(bool) any { return v.LeaseKeepAliveResponse }
-
-func (v keepAliveView) message() proto.Message {
-	return &pb.LeaseKeepAliveResponse{Header: v.ResponseHeader, ID: int64(v.ID), TTL: v.TTL}
+func (v ttlView) fields(out *outputBuffer) {
+	out.header(v.resp.GetHeader())
+	out.lease("ID", v.resp.GetID())
+	out.line(`"TTL" :`, v.resp.GetTTL())
 }
 
 type timeToLiveView struct {

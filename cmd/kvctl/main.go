@@ -54,7 +54,8 @@ func newVersionCommand(p *program) *cobra.Command {
 			if p.etcdctl { // scripts parse etcdctl's two lines
 				return p.printLine("etcdctl version: %s\nAPI version: %s\nkvctl version: %s", etcd.Version, etcd.APIVersion, version)
 			}
-			return p.printLine("kvctl version: %s\nAPI version: %s\nGit SHA: %s", version, etcd.APIVersion, commit)
+			return p.printResult(cli.Version{Version: version, Commit: commit, Etcd: etcd.Version},
+				"kvctl version: %s\nAPI version: %s\nGit SHA: %s", version, etcd.APIVersion, commit)
 		}),
 	}
 }

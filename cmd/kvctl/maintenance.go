@@ -119,8 +119,12 @@ func runCompaction(p *program, cmd *cobra.Command, args []string, physical bool)
 		if err != nil && (!current || !errors.Is(err, rpctypes.ErrCompacted)) { // No history is left in that case, either.
 			return err
 		}
-		return p.printLine("compacted revision %d", rev)
+		return p.printResult(compactionOutput{rev}, "compacted revision %d", rev)
 	})
+}
+
+type compactionOutput struct {
+	Revision int64 `json:"revision"`
 }
 
 func newDefragCommand(p *program) *cobra.Command {
@@ -185,7 +189,7 @@ func runDefrag(p *program, cmd *cobra.Command, args []string) error {
 			}
 			continue
 		}
-		if err := p.printLine("Finished defragmenting etcd member[%s]. took %s", e, took); err != nil {
+		if err := p.printResult(defragOutput{e, took.Seconds()}, "Finished defragmenting etcd member[%s]. took %s", e, took); err != nil {
 			return err
 		}
 	}
@@ -194,6 +198,11 @@ func runDefrag(p *program, cmd *cobra.Command, args []string) error {
 		return &cli.Error{Code: cli.ExitError, Hint: s.withEndpoints(left).maintenanceHint(failure)}
 	}
 	return nil
+}
+
+type defragOutput struct {
+	Endpoint string  `json:"endpoint"`
+	Seconds  float64 `json:"seconds"`
 }
 
 // defragmentEndpoint defragments one member. busy is true if the request timed out and the member

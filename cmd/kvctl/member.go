@@ -95,14 +95,15 @@ func (v membersView) json(hex bool) any {
 	if !hex {
 		return v.MemberListResponse
 	}
-	return hexMemberList{newHexHeader(v.GetHeader()), newHexMembers(v.GetMembers())}
+	return newHexMemberList(v.GetHeader(), nil, v.GetMembers())
 }
 
 // With --hex, these types encode member and cluster IDs as hexadecimal strings. Most JSON parsers
 // would round 64-bit numbers.
 type (
 	hexMemberList struct {
-		Header  *hexHeader   `json:"header"`
+		Header  hexHeader    `json:"header"`
+		Added   *hexMember   `json:"member,omitempty"`
 		Members []*hexMember `json:"members"`
 	}
 	hexHeader struct {
@@ -120,20 +121,17 @@ type (
 	}
 )
 
-func newHexHeader(h *pb.ResponseHeader) *hexHeader {
-	return &hexHeader{fmt.Sprintf("%x", h.GetClusterId()), fmt.Sprintf("%x", h.GetMemberId()), h.GetRevision(), h.GetRaftTerm()}
-}
-
 func newHexMember(m *pb.Member) *hexMember {
 	return &hexMember{fmt.Sprintf("%x", m.GetID()), m.GetName(), m.GetPeerURLs(), m.GetClientURLs(), m.GetIsLearner()}
 }
 
-func newHexMembers(members []*pb.Member) []*hexMember {
-	all := make([]*hexMember, 0, len(members))
+func newHexMemberList(h *pb.ResponseHeader, added *hexMember, members []*pb.Member) hexMemberList {
+	header := hexHeader{fmt.Sprintf("%x", h.GetClusterId()), fmt.Sprintf("%x", h.GetMemberId()), h.GetRevision(), h.GetRaftTerm()}
+	list := hexMemberList{header, added, []*hexMember{}}
 	for _, m := range members {
-		all = append(all, newHexMember(m))
+		list.Members = append(list.Members, newHexMember(m))
 	}
-	return all
+	return list
 }
 
 func newMoveLeaderCommand(p *program) *cobra.Command {

@@ -255,19 +255,14 @@ func (v memberAdded) json(hex bool) any {
 	if !hex {
 		return v.MemberAddResponse
 	}
-	return struct {
-		Header  *hexHeader   `json:"header"`
-		Member  *hexMember   `json:"member"`
-		Members []*hexMember `json:"members"`
-	}{newHexHeader(v.GetHeader()), newHexMember(v.GetMember()), newHexMembers(v.GetMembers())}
+	return newHexMemberList(v.GetHeader(), newHexMember(v.GetMember()), v.GetMembers())
 }
 
 // memberChanged is the view of "member update", "member remove" and "member promote". As in
 // etcdctl, it has no fields format.
 type memberChanged struct {
 	resp interface {
-		proto.Message
-		GetHeader() *pb.ResponseHeader
+		response
 		GetMembers() []*pb.Member
 	}
 	id   uint64
@@ -284,5 +279,5 @@ func (v memberChanged) json(hex bool) any {
 	if !hex {
 		return v.resp
 	}
-	return hexMemberList{newHexHeader(v.resp.GetHeader()), newHexMembers(v.resp.GetMembers())}
+	return newHexMemberList(v.resp.GetHeader(), nil, v.resp.GetMembers())
 }

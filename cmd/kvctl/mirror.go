@@ -220,6 +220,6 @@ func reportMirrorProgress(ctx context.Context, p *program, m *mirror.Mirror) {
 		if p.terminal {
 			fmt.Fprint(p.errs, progress.EraseLine)
 		}
-		_ = p.printLine("%d", m.Changes()) // an output error must not stop the mirror
+		_ = p.printResult(m.Changes(), "%d", m.Changes()) // an output error must not stop the mirror
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"encoding/hex"
 	"encoding/json"
 	"fmt"
+	"io"
 	"strings"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -28,6 +29,12 @@ type (
 	}
 	messageView interface{ message() proto.Message }
 )
+
+// response is a response of the etcd API.
+type response interface {
+	proto.Message
+	GetHeader() *pb.ResponseHeader
+}
 
 // jsonOf returns the value to encode for the JSON format. In order of preference, this is the
 // result of the view's json method, its protobuf message, or the view itself.
@@ -63,7 +70,7 @@ func supports(format string, a view) error {
 		_, ok = a.(messageView)
 	}
 	if !ok {
-		return cli.Failf(cli.ExitBadFeature, "%s not supported as output format", format)
+		return cli.UnsupportedFormat(format)
 	}
 	return nil
 }
@@ -80,15 +87,11 @@ func (p *program) print(a view) error {
 	case "fields":
 		a.(fieldsView).fields(out)
 	case "json":
-		text, err := json.Marshal(jsonOf(a, out.hex))
-		if err != nil {
-			return cli.Fail(cli.ExitError, err)
-		}
-		out.line(string(text))
+		return p.writeJSON(jsonOf(a, out.hex))
 	case "protobuf":
 		bin, err := proto.Marshal(a.(messageView).message())
 		if err != nil {
-			return cli.Fail(cli.ExitError, err)
+			return err
 		}
 		out.Write(bin)
 	case "table":
@@ -97,24 +100,59 @@ func (p *program) print(a view) error {
 			return cli.Fail(cli.ExitError, err)
 		}
 	}
-	return p.write(out.Bytes())
+	return p.write(p.out, out.Bytes())
 }
 
-// write writes text to standard output, escaping control characters on a terminal. A write error
-// has the exit code cli.ExitIO.
-func (p *program) write(text []byte) error {
-	if terminal.IsTerminal(p.out) {
+// textOutput returns the stream for prompts and for text that is not a view. With -w json, that is standard error,
+// so that no command can mix text into its JSON. etcdctl does mix them, and so does kvctl under that name.
+func (p *program) textOutput() io.Writer {
+	if p.isJSON {
+		return p.errs
+	}
+	return p.out
+}
+
+// printLine prints a line to textOutput.
+func (p *program) printLine(format string, args ...any) error {
+	return p.write(p.textOutput(), fmt.Appendf(nil, format+"\n", args...))
+}
+
+// printText prints a result that has only two forms: an object for -w json, and a text for all other formats.
+func (p *program) printText(object any, text string) error {
+	if p.isJSON {
+		return p.writeJSON(object)
+	}
+	if text == "" { // Even an empty write can fail.
+		return nil
+	}
+	return p.write(p.out, []byte(text))
+}
+
+// printResult is like printText, but formats the text as a line.
+func (p *program) printResult(object any, format string, args ...any) error {
+	return p.printText(object, fmt.Sprintf(format+"\n", args...))
+}
+
+func (p *program) writeJSON(object any) error {
+	line, err := json.Marshal(object)
+	if err != nil {
+		return err
+	}
+	return p.write(p.out, append(line, '\n'))
+}
+
+// write escapes control characters on a terminal. A write error has the exit code cli.ExitIO.
+func (p *program) write(to io.Writer, text []byte) error {
+	if terminal.IsTerminal(to) {
 		p.clearProgress()
 		text = []byte(terminal.EscapeControls(string(text), allowedControls))
 	}
-	_, err := p.out.Write(text)
+	_, err := to.Write(text)
 	return withExitCode(cli.ExitIO, err)
 }
 
-// printLine prints a line regardless of the output format.
-func (p *program) printLine(format string, args ...any) error {
-	return p.write(fmt.Appendf(nil, format+"\n", args...))
-}
+// orEmpty returns a slice that is encoded as [] instead of null.
+func orEmpty[E any](all []E) []E { return append([]E{}, all...) }
 
 // outputBuffer accumulates the rendered text of one view.
 type outputBuffer struct {

@@ -43,6 +43,7 @@ type program struct {
 	mayNameOtherCluster   bool // the endpoints are not yet known to belong to the local member's cluster
 
 	globals globals
+	isJSON  bool  // standard output takes no text; see textOutput
 	outcome error // the command's error, which bypasses cobra; see run
 }
 
@@ -124,6 +125,7 @@ func (p *program) run(c command) func(*cobra.Command, []string) {
 		if p.terminal {
 			p.connection = connectionWordsOf(cmd.InheritedFlags(), p.getenv)
 		}
+		p.isJSON = !p.etcdctl && p.requestedFormat(cmd) == "json"
 		p.outcome = c(p, cmd, args)
 	}
 }

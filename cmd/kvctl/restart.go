@@ -2,6 +2,8 @@ package main
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"os"
 	"os/signal"
 	"syscall"
@@ -91,6 +93,13 @@ waits while new connections to or from a connected voter fail, because it may no
 	return cmd
 }
 
+type mayStopOutput struct {
+	Member      string         `json:"member"`
+	MayStop     bool           `json:"may_stop"`
+	LockSeconds int64          `json:"lock_seconds"`
+	Reason      rolling.Reason `json:"reason,omitempty"`
+}
+
 // askToStop requests permission to stop once per second, until it is granted or wait has elapsed.
 func askToStop(p *program, c rolling.Client, wait time.Duration, skipCheck bool) error {
 	deadline := time.Now().Add(wait)
@@ -100,18 +109,20 @@ func askToStop(p *program, c rolling.Client, wait time.Duration, skipCheck bool)
 		if err != nil {
 			return err
 		}
+		output := mayStopOutput{permission.Name, permission.Granted, permission.Seconds, permission.Wait.Reason}
 		switch {
 		case permission.Granted && permission.Note != "":
 			p.warnf("Warning: %s\n", permission.Note)
-			return p.printLine("%s may be stopped.", permission.Name)
+			return p.printResult(output, "%s may be stopped.", permission.Name)
 		case permission.Granted:
-			return p.printLine("%s may be stopped, and holds the restart lock for %s.",
+			return p.printResult(output, "%s may be stopped, and holds the restart lock for %s.",
 				permission.Name, time.Duration(permission.Seconds)*time.Second)
 		case permission.Wait.Reason == rolling.ForCheck:
-			return cli.Failf(cli.ExitError, "%s might not start again; fix this, or pass --skip-check:\n%s",
-				permission.Name, permission.Wait.Output)
+			return errors.Join(p.printText(output, ""),
+				fmt.Errorf("%s might not start again; fix this, or pass --skip-check:\n%s", permission.Name, permission.Wait.Output))
 		case time.Now().After(deadline):
-			return cli.Failf(cli.ExitError, "%s must not be stopped now: it is waiting for %s", permission.Name, permission.Wait.Detail)
+			return errors.Join(p.printText(output, ""),
+				fmt.Errorf("%s must not be stopped now: it is waiting for %s", permission.Name, permission.Wait.Detail))
 		case permission.Wait != last:
 			last = permission.Wait
 			p.warnf("waiting for %s\n", last.Detail)

@@ -1,7 +1,7 @@
 package main
 
 import (
-	"bufio"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -12,7 +12,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/base/bounded"
 	"kvd/internal/base/shell"
 	"kvd/internal/base/terminal"
 	"kvd/internal/pki/adminclient"
@@ -64,6 +63,25 @@ It never starts a rotation, so it changes nothing if none is in progress.`,
 	return cmd
 }
 
+type rotationOutput struct {
+	Step            string    `json:"step"`
+	Started         bool      `json:"started"`
+	KeysCreated     time.Time `json:"keys_created"`
+	Ends            time.Time `json:"ends,omitzero"`
+	AwaitsClients   bool      `json:"awaits_clients"`
+	Users           []string  `json:"users_to_reissue"`
+	ExternalCAs     []string  `json:"external_cas"`
+	AcceptsOtherCAs bool      `json:"ports_accept_other_cas"`
+	Description     string    `json:"description"`
+}
+
+func newRotationOutput(r adminclient.Rotation) rotationOutput {
+	return rotationOutput{
+		cmp.Or(r.Step, "idle"), r.Started, r.Created, r.Until, r.AtLastStep(),
+		orEmpty(r.Users), orEmpty(r.ExternalCAs), trustsOtherCAs(r.Ports), describeStatus(r),
+	}
+}
+
 func showRotation(s *session) error {
 	if err := s.checkCluster(true); err != nil {
 		return err
@@ -73,10 +91,14 @@ func showRotation(s *session) error {
 	if err != nil {
 		return err
 	}
+	return s.printResult(newRotationOutput(r), "%s", describeStatus(r))
+}
+
+func describeStatus(r adminclient.Rotation) string {
 	if !r.InProgress() {
-		return s.printLine("%s%s", describeState(r), describePorts(r.Ports))
+		return describeState(r) + describePorts(r.Ports)
 	}
-	return s.printLine("%s\n%s", describeState(r), describeProgress(r))
+	return describeState(r) + "\n" + describeProgress(r)
 }
 
 func startRotation(ctx context.Context, s *session) error {
@@ -95,10 +117,11 @@ func startRotation(ctx context.Context, s *session) error {
 	case err != nil:
 		return rotationError(ctx, err)
 	case r.Started:
-		return s.printLine("%s", describeProgress(r))
+		return s.printResult(newRotationOutput(r), "%s", describeProgress(r))
 	}
-	return s.printLine("%s\n\nNo new key was created, because this command continued an earlier rotation.%s\n"+
-		"If a key may have been stolen since that rotation began, rotate again once it is complete.",
+	return s.printResult(newRotationOutput(r),
+		"%s\n\nNo new key was created, because this command continued an earlier rotation.%s\n"+
+			"If a key may have been stolen since that rotation began, rotate again once it is complete.",
 		describeProgress(r), describeKeyAge(r))
 }
 
@@ -126,7 +149,7 @@ func finishRotation(ctx context.Context, s *session, yes bool) error {
 	if !wasInProgress {
 		text = describeState(r) + " Nothing was changed." + describePorts(r.Ports)
 	}
-	if err := s.printLine("%s", text); err != nil || !trustsOtherCAs(r.Ports) {
+	if err := s.printResult(newRotationOutput(r), "%s", text); err != nil || !trustsOtherCAs(r.Ports) {
 		return err
 	}
 	return cli.Failf(cli.ExitError, "some members still accept client certificates from another CA")
@@ -167,21 +190,11 @@ func confirmFinish(ctx context.Context, s *session) error {
 	if !terminal.IsTerminal(s.in) {
 		return cli.Failf(cli.ExitError, "the old CA is still trusted; to end the rotation without a terminal, add --yes")
 	}
-	s.warnf("End the rotation? [y/N] ")
-	replies := make(chan string, 1)
-	go func() { // A read cannot be canceled. If it is abandoned, it ends with the process.
-		line, _ := bounded.ReadLine(bufio.NewReader(s.in), bounded.ReplyBytes) // a read error counts as "no"
-		replies <- line
-	}()
-	select {
-	case <-ctx.Done():
-		return ctx.Err()
-	case reply := <-replies:
-		if !cli.IsYes(reply) {
-			return cli.Failf(cli.ExitError, "canceled; the old CA is still trusted")
-		}
-		return nil
+	reply, _ := cli.Ask(ctx, s.in, s.errs, "End the rotation? [y/N] ") // a read error counts as "no"
+	if !cli.IsYes(reply) {
+		return cmp.Or(ctx.Err(), cli.Failf(cli.ExitError, "canceled; the old CA is still trusted"))
 	}
+	return nil
 }
 
 func describeState(r adminclient.Rotation) string {

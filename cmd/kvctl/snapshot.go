@@ -111,19 +111,22 @@ type savedSnapshot struct {
 	stale  error  // why the snapshot may lack writes; nil if the member had a leader
 }
 
+type snapshotOutput struct {
+	File       string `json:"file"`
+	Version    string `json:"storage_version,omitempty"`
+	MayBeStale bool   `json:"may_be_stale"`
+}
+
 // report prints the result, and returns an error if the snapshot may be stale.
 func (s savedSnapshot) report(p *program, path string) error {
-	printLine := p.printLine
-	if isOutput(path) { // standard output carries the snapshot
-		printLine = func(format string, args ...any) error { p.warnf(format+"\n", args...); return nil }
-	}
-	if err := printLine("Snapshot saved at %s", path); err != nil {
-		return err
-	}
+	text := "Snapshot saved at " + path
 	if s.server != "" {
-		if err := printLine("Server version %s", s.server); err != nil {
-			return err
-		}
+		text += "\nServer version " + s.server
+	}
+	if isOutput(path) { // standard output carries the snapshot
+		p.warnf("%s\n", text)
+	} else if err := p.printResult(snapshotOutput{path, s.server, s.stale != nil}, "%s", text); err != nil {
+		return err
 	}
 	if s.stale == nil {
 		return nil

@@ -30,6 +30,12 @@ type supportOptions struct {
 	configs []string
 }
 
+type supportOutput struct {
+	File    string `json:"file"`
+	Bytes   int64  `json:"bytes"`
+	Missing int    `json:"missing_parts"`
+}
+
 func newSupportCommand(p *program) *cobra.Command {
 	var o supportOptions
 	cmd := &cobra.Command{
@@ -91,7 +97,7 @@ func (o *supportOptions) run(s *session, _ *cobra.Command) error {
 	}
 	if to.Stream { // standard output may be carrying the archive
 		s.warnf("%s\n", text)
-	} else if err := s.printLine("%s", text); err != nil {
+	} else if err := s.printResult(supportOutput{to.Path, size, missing}, "%s", text); err != nil {
 		return err
 	}
 	if err := a.PermissionError(); err != nil {

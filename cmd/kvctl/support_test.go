@@ -218,7 +218,7 @@ func TestSupportRejectsBadArgumentsBeforeCollecting(t *testing.T) {
 		"support --outputs x":                  "unknown flag: --outputs; did you mean --output?",
 		"support --endpoint=127.0.0.1:1":       "unknown flag: --endpoint; did you mean --endpoints?",
 		"support --zzzzzzzzz":                  "unknown flag: --zzzzzzzzz\n",
-		"support all":                          "support command does not accept any arguments",
+		"support all":                          "support takes no arguments",
 		"support -o /no/such/directory/report": "no such file or directory",
 	} {
 		if r := runInProcess(t, exchange{}, strings.Fields(args)); r.code == 0 || !strings.Contains(r.errs, want) {

@@ -72,7 +72,7 @@ func (d *dataInput) passwordMayBeData() bool {
 // looks like the command's data and there is a terminal, it asks there instead.
 func (p *program) askPassword(prompt string) (string, error) {
 	if p.data == nil || terminal.IsTerminal(p.in) {
-		return terminal.PromptPassword(prompt, p.in, p.out)
+		return terminal.PromptPassword(prompt, p.in, p.textOutput())
 	}
 	tty, err := os.OpenFile(p.tty, os.O_RDWR, 0)
 	if err != nil {
@@ -100,7 +100,7 @@ func (p *program) askPassword(prompt string) (string, error) {
 
 // readLeadingPassword reads a password that precedes the data. See checkPasswordWasNotData.
 func (p *program) readLeadingPassword(prompt string) (string, error) {
-	password, err := terminal.PromptPassword(prompt, p.in, p.out)
+	password, err := terminal.PromptPassword(prompt, p.in, p.textOutput())
 	p.data.password = cmp.Or(p.data.password, password) // A second login finds the input at its end.
 	return password, err
 }

@@ -55,10 +55,7 @@ role.`,
   kvctl top --prefix /registry/ --depth 3 --time 1m
   kvctl top --users --cluster`,
 		GroupID: groupCluster,
-		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
-			if err := noArguments("top", args); err != nil {
-				return err
-			}
+		Run: p.run(func(p *program, cmd *cobra.Command, _ []string) error {
 			if o.depth < 1 || o.count < 1 || o.separator == "" {
 				return cli.Failf(cli.ExitBadArgs, "--depth and --count must be at least 1, and --separator must not be empty")
 			}
@@ -194,12 +191,12 @@ func (v topView) json(bool) any {
 		Bytes   int64           `json:"bytes"`
 		Sizes   []keys.Counter  `json:"largest_prefixes"`
 		Largest []keys.LargeKey `json:"largest_keys"`
-	}{v.Watched.Seconds(), nil, v.Keys, v.Bytes, nil, v.Largest}
+	}{v.Watched.Seconds(), []keys.Counter{}, v.Keys, v.Bytes, []keys.Counter{}, orEmpty(v.Largest)}
 	if v.Writes != nil {
-		whole.Writes = v.Writes.Top(v.Count)
+		whole.Writes = orEmpty(v.Writes.Top(v.Count))
 	}
 	if v.Sizes != nil {
-		whole.Sizes = v.Sizes.Top(v.Count)
+		whole.Sizes = orEmpty(v.Sizes.Top(v.Count))
 	}
 	return whole
 }

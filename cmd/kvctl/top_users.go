@@ -154,5 +154,5 @@ func (v usageView) json(bool) any {
 		Callers   []usage.Caller     `json:"callers"`
 		Endpoints []endpointUsage    `json:"endpoints"`
 		Limits    []usage.LimitUsage `json:"limits,omitempty"`
-	}{usage.Sum(v.reports()), v.endpoints, usage.SumLimits(v.reports())}
+	}{orEmpty(usage.Sum(v.reports())), v.endpoints, usage.SumLimits(v.reports())}
 }

@@ -221,14 +221,18 @@ If the value was JSON and no longer is, kvctl saves it and prints a warning.`,
 				return err
 			}
 			if saved == nil {
-				return p.printLine("No changes")
+				return p.printResult(editOutput{}, "No changes")
 			}
 			if err := saved.BrokenJSON(); err != nil {
 				p.warnf("Warning: the value was saved, but is no longer valid JSON (%v)\n", err)
 			}
-			return p.printLine("OK")
+			return p.printResult(editOutput{Changed: true}, "OK")
 		})
 	})
+}
+
+type editOutput struct {
+	Changed bool `json:"changed"`
 }
 
 // unsavedHint returns the commands that show the conflicting change, and that save the edit anyway.

@@ -36,10 +36,7 @@ closes automatically when no valid link or session remains.`,
 
 // runUI prints the link and does not start a browser, because other users on the host could read
 // the link from the browser's command line.
-func runUI(p *program, cmd *cobra.Command, args []string) error {
-	if err := noArguments("ui", args); err != nil {
-		return err
-	}
+func runUI(p *program, cmd *cobra.Command, _ []string) error {
 	explicit := cmd.Flags().Changed("endpoints") // checked before prepare applies environment variables
 	s, err := p.prepare(cmd, uiLink{})
 	if err != nil {

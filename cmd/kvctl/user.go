@@ -138,14 +138,14 @@ func (p *program) readNewPassword(user string, interactive bool) (password strin
 		}
 		return password, err
 	}
-	password, err = terminal.PromptPassword(fmt.Sprintf("Password of %s: ", user), p.in, p.out)
+	password, err = terminal.PromptPassword(fmt.Sprintf("Password of %s: ", user), p.in, p.textOutput())
 	if err != nil {
 		return "", fmt.Errorf("failed to ask password: %w", err)
 	}
 	if password == "" {
 		return "", errEmptyPassword
 	}
-	again, err := terminal.PromptPassword(fmt.Sprintf("Type password of %s again for confirmation: ", user), p.in, p.out)
+	again, err := terminal.PromptPassword(fmt.Sprintf("Type password of %s again for confirmation: ", user), p.in, p.textOutput())
 	if err != nil {
 		return "", fmt.Errorf("failed to ask password: %w", err)
 	}

@@ -49,7 +49,7 @@ The leader runs the same verification every night, and reports the result in its
 metrics, in its logs and in "kvctl status".`,
 		Example: `  kvd backup verify s3://backups/kvd
   kvd backup verify file:///mnt/backup --backup-key-file backup.key --dir /var/tmp`,
-		Run: t.run(func(_ *cobra.Command, args []string) error { return runBackupVerify(t, f, args) }),
+		Run: t.run(func(_ *cobra.Command, args []string) error { return runBackupVerify(t, f, args) }, reportFormats()...),
 	}
 	flags := cmd.Flags()
 	flags.StringVar(&f.keyFile, "backup-key-file", "", "Key file of an encrypted backup")
@@ -64,16 +64,9 @@ func runBackupVerify(t *tool, f *verifyFlags, args []string) error {
 	if len(args) != 1 && !daemon.IsChild() {
 		return cli.Failf(cli.ExitBadArgs, "verify requires exactly one argument, the URL of the backup")
 	}
-	if err := t.checkFormat(); err != nil {
-		return err
-	}
-	o, err := t.fileOptions()
-	if err != nil {
-		return err
-	}
 	stopGuard := daemon.GuardChild(t.errs)
 	defer stopGuard()
-	progress := o.Progress
+	progress := t.fileOptions().Progress
 	if f.throttle {
 		progress = restore.Throttle(progress)
 	}

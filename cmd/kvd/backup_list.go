@@ -3,7 +3,6 @@ package main
 import (
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/dustin/go-humanize"
@@ -12,7 +11,6 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
-	"kvd/internal/base/table"
 )
 
 func newBackupListCommand(t *tool) *cobra.Command {
@@ -32,7 +30,7 @@ disk space. Use "kvd backup verify" to check the content. The exit code is 1 if
 nothing can be restored.`,
 		Example: `  kvd backup list s3://backups/kvd
   kvd backup list file:///mnt/backup --backup-key-file backup.key -w json`,
-		Run: t.run(func(_ *cobra.Command, args []string) error { return runBackupList(t, keyFile, args) }),
+		Run: t.run(func(_ *cobra.Command, args []string) error { return runBackupList(t, keyFile, args) }, reportFormats()...),
 	}
 	cmd.Flags().StringVar(&keyFile, "backup-key-file", "", "Key file of an encrypted backup")
 	return cmd
@@ -41,9 +39,6 @@ nothing can be restored.`,
 func runBackupList(t *tool, keyFile string, args []string) error {
 	if len(args) != 1 {
 		return cli.Failf(cli.ExitBadArgs, "list requires exactly one argument, the URL of the backup")
-	}
-	if err := t.checkFormat(); err != nil {
-		return err
 	}
 	ctx, stop := cli.InterruptContext()
 	defer stop()
@@ -150,36 +145,6 @@ func (o *listOutput) print(t *tool) error {
 		{"size", size},
 	}
 	return t.printReport(o, summary, []string{"generation", "from", "to", "revisions", "state"}, o.rows())
-}
-
-// printReport prints a summary, followed by a table if there is a header. In JSON format it prints whole instead.
-func (t *tool) printReport(whole any, summary []field, header []string, rows [][]string) error {
-	var text strings.Builder
-	switch t.format {
-	case "json":
-		return t.writeJSON(whole)
-	case "fields":
-		for _, row := range rows {
-			for i, value := range row {
-				summary = append(summary, field{header[i], value})
-			}
-		}
-		for _, f := range summary {
-			fmt.Fprintf(&text, "%q : %v\n", f.name, f.value)
-		}
-	default:
-		longest := slices.MaxFunc(summary, func(a, b field) int { return len(a.name) - len(b.name) })
-		for _, f := range summary {
-			fmt.Fprintf(&text, "%-*s %v\n", len(longest.name)+1, f.name+":", f.value)
-		}
-		if header == nil {
-			break
-		}
-		if err := table.Write(&text, header, rows); err != nil {
-			return err
-		}
-	}
-	return t.write(text.String())
 }
 
 // rows returns a row for each span, followed by a row for its gap. Times are in a format that --at

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"bufio"
 	"context"
 	"errors"
 	"fmt"
@@ -9,7 +8,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strconv"
-	"strings"
 	"time"
 
 	"github.com/dustin/go-humanize"
@@ -18,7 +16,6 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
-	"kvd/internal/base/bounded"
 	"kvd/internal/base/terminal"
 )
 
@@ -163,36 +160,15 @@ func (t *tool) interactive() bool {
 
 // promptGeneration lets the user choose among overlapping generations.
 func promptGeneration(ctx context.Context, t *tool, overlap *backup.OverlapError) (string, error) {
-	fmt.Fprintf(t.errs, "Note: %s.\nWhich generation belongs to the real cluster? Type its name: ", overlap)
-	line, err := untilDone(ctx, func() (string, error) { return bounded.ReadLine(bufio.NewReader(t.in), bounded.ReplyBytes) })
-	if err != nil && !errors.Is(err, io.EOF) {
+	fmt.Fprintf(t.errs, "Note: %s.\n", overlap)
+	name, err := cli.Ask(ctx, t.in, t.errs, "Which generation belongs to the real cluster? Type its name: ")
+	if err != nil {
 		return "", err
 	}
-	name := strings.TrimSpace(line)
 	if !slices.ContainsFunc(overlap.Spans, func(s backup.Span) bool { return s.Generation == name }) {
 		return "", fmt.Errorf("%q is not one of these generations; nothing has been changed", name)
 	}
 	return name, nil
-}
-
-// untilDone waits until read returns or ctx is canceled. A read from standard input cannot be
-// interrupted, so after a cancellation its goroutine remains until the process exits.
-func untilDone[T any](ctx context.Context, read func() (T, error)) (value T, err error) {
-	type outcome struct {
-		value T
-		err   error
-	}
-	done := make(chan outcome, 1)
-	go func() {
-		value, err := read()
-		done <- outcome{value, err}
-	}()
-	select {
-	case o := <-done:
-		return o.value, o.err
-	case <-ctx.Done():
-		return value, ctx.Err()
-	}
 }
 
 // candidate is a point in time that matches --before. Its JSON field names differ from those of the

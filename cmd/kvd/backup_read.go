@@ -35,10 +35,6 @@ func newBackupReaderCommand(t *tool, name, short string, read backupReader) *cob
 				point.at = ""
 				point.revision = revision
 			}
-			o, err := t.fileOptions()
-			if err != nil {
-				return err
-			}
 			ctx, stop := cli.InterruptContext()
 			defer stop()
 			stopGuard := daemon.GuardChild(t.errs)
@@ -47,7 +43,7 @@ func newBackupReaderCommand(t *tool, name, short string, read backupReader) *cob
 			if err != nil {
 				return err
 			}
-			return read(ctx, point, h, o.Progress)
+			return read(ctx, point, h, t.fileOptions().Progress)
 		}),
 	}
 	point.add(cmd.Flags())
@@ -79,7 +75,7 @@ func newBackupHistoryCommand(t *tool) *cobra.Command {
 	var q restore.HistoryQuery
 	cmd := newBackupReaderCommand(t, "history", "Prints the history of the key on standard input for kvctl and the web UI",
 		func(ctx context.Context, point *pointInTimeFlags, h *backup.History, progress restore.Progress) (err error) {
-			q.Key, err = untilDone(ctx, func() ([]byte, error) { return bounded.ReadAll(t.in, bounded.FileBytes) })
+			q.Key, err = cli.UntilDone(ctx, func() ([]byte, error) { return bounded.ReadAll(t.in, bounded.FileBytes) })
 			if err != nil {
 				return fmt.Errorf("read the key: %w", err)
 			}

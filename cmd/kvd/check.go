@@ -47,7 +47,7 @@ or "kvd hashkv" across members.`,
 				at.WALDir = config.WALDirOf(at.DataDir, os.Environ(), bounded.ReadConfig)
 			}
 			return runCheck(t, &at, args)
-		}),
+		}, "simple", "json"),
 	}
 	t.addFileFlags(cmd)
 	cmd.Flags().StringVar(&at.DataDir, "data-dir", "", "Path to the data directory of a stopped member")
@@ -62,16 +62,12 @@ func runCheck(t *tool, at *bootstrap.Options, args []string) error {
 	switch {
 	case len(args) > 1, len(args) == 1 && (at.DataDir != "" || at.WALDir != ""), len(args) == 0 && at.DataDir == "":
 		return cli.Failf(cli.ExitBadArgs, "check requires either --data-dir or one file name as its argument")
-	case t.format != "simple" && t.format != "json":
-		return cli.Failf(cli.ExitBadFeature, "%s not supported as output format; use simple or json", t.format)
 	}
-	o, err := t.fileOptions()
-	if err != nil {
-		return err
-	}
+	o := t.fileOptions()
 	ctx, stop := cli.InterruptContext()
 	defer stop()
 	var report *offline.Report
+	var err error
 	if len(args) == 1 {
 		report, err = offline.CheckFile(ctx, args[0], o)
 	} else {

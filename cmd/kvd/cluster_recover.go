@@ -13,8 +13,6 @@ import (
 	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
 	"kvd/internal/backup/target"
-	"kvd/internal/base/terminal"
-	"kvd/internal/base/terminal/progress"
 	"kvd/internal/bootstrap/offline"
 	"kvd/internal/config"
 	"kvd/internal/provision"
@@ -106,7 +104,7 @@ type interruptibleConsole struct {
 
 // Confirm implements provision.Console.
 func (c interruptibleConsole) Confirm() error {
-	_, err := untilDone(c.ctx, func() (struct{}, error) { return struct{}{}, c.console.Confirm() })
+	_, err := cli.UntilDone(c.ctx, func() (struct{}, error) { return struct{}{}, c.console.Confirm() })
 	return explainCancel(err)
 }
 
@@ -120,9 +118,7 @@ func recoverySource(t *tool, from, replace string, point *pointInTimeFlags) (s p
 		}
 		s.Replace = member.ClusterID(id)
 	}
-	if t.terminal {
-		s.Files.Progress = progress.Steps(terminal.Unescaped(t.errs))
-	}
+	s.Files.Progress = t.fileOptions().Progress
 	if path, is := t.snapshotFile(from); is {
 		if *point != (pointInTimeFlags{}) {
 			return s, fmt.Errorf("%s is a snapshot file, which holds a single point in time; "+

@@ -57,12 +57,11 @@ func subcommands() []subcommand {
 		{"gen-man", newGenManCommand},
 		{"cluster", newClusterCommand},
 		{"config", func(t *tool) *cobra.Command {
-			cmd := newRawCommand(t, "config", "Validates and explains the configuration", configUsage, runConfig)
+			cmd := newRawCommand(t, "config", "Validates and explains the configuration", configUsage, t.runConfig)
 			return completeWords(cmd, "check", "explain")
 		}},
 		{"member", func(t *tool) *cobra.Command {
-			cmd := newRawCommand(t, "member", "Replaces a member whose data is lost or corrupt",
-				memberUsage, runMemberWithStdin)
+			cmd := newRawCommand(t, "member", "Replaces a member whose data is lost or corrupt", memberUsage, t.runMember)
 			return completeWords(cmd, "rejoin")
 		}},
 		{"systemd", func(t *tool) *cobra.Command {
@@ -70,7 +69,7 @@ func subcommands() []subcommand {
 				systemdUsage, runSystemd)
 		}},
 		{"version", func(t *tool) *cobra.Command {
-			return newRawCommand(t, "version", "Prints the version", "", runVersion)
+			return newRawCommand(t, "version", "Prints the version", "", t.runVersion)
 		}},
 		{"help", func(t *tool) *cobra.Command {
 			return newRawCommand(t, "help", "Prints help for kvd or for a subcommand", "", runHelp)

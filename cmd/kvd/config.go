@@ -32,7 +32,7 @@ Available Commands:
 
 Flags:
   -h, --help          help for config
-      --json          Print the result as JSON
+  -w, --write-out     Output format: simple or json; --json is short for -w json
       --unit [NAME]   With check: use the systemd service's own user, flags,
                       environment and credentials, and also check the running
                       member's data against the configured limits. Requires
@@ -41,7 +41,10 @@ Flags:
 Both commands also accept the daemon's flags; "kvd --help-all" lists them.
 `
 
-func runConfig(args []string, out, errs io.Writer) int {
+func (t *tool) runConfig(args []string, out, errs io.Writer) int {
+	if t.format == "json" {
+		args = append(args, "--json")
+	}
 	show := map[string]func([]string, []string, config.ReadFile) (string, int){
 		"check": func(args, environ []string, read config.ReadFile) (string, int) {
 			return config.Check(args, environ, read, checkHost)

@@ -1,14 +1,13 @@
 package main
 
 import (
-	"bufio"
+	"context"
 	"errors"
 	"fmt"
 	"io"
 	"strings"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/base/bounded"
 	"kvd/internal/base/terminal"
 )
 
@@ -63,14 +62,7 @@ func (c console) Confirm() error {
 }
 
 // confirm asks for confirmation before data is replaced. It accepts only the full word "yes".
-func confirm(in io.Reader, out io.Writer) (bool, error) {
-	fmt.Fprint(out, "Type yes to continue: ")
-	line, err := bounded.ReadLine(bufio.NewReader(in), bounded.ReplyBytes)
-	if err != nil && !errors.Is(err, io.EOF) {
-		return false, err
-	}
-	if !strings.HasSuffix(line, "\n") {
-		fmt.Fprintln(out)
-	}
-	return strings.TrimSpace(line) == "yes", nil
+func confirm(ctx context.Context, in io.Reader, out io.Writer) (bool, error) {
+	reply, err := cli.Ask(ctx, in, out, "Type yes to continue: ")
+	return reply == "yes" && err == nil, err
 }

@@ -30,7 +30,7 @@ they were last compacted at the same revision. For running members, use
 		Example: `  kvd hashkv /var/backups/kvd.db
   kvd hashkv --rev 1500 -w json /var/lib/kvd/member/snap/db`,
 		Args: cobra.ExactArgs(1),
-		Run:  t.run(func(_ *cobra.Command, args []string) error { return runHashKV(t, args[0], rev) }),
+		Run:  t.run(func(_ *cobra.Command, args []string) error { return runHashKV(t, args[0], rev) }, reportFormats()...),
 	}
 	t.addFileFlags(cmd)
 	cmd.Flags().Int64Var(&rev, "rev", 0, "Maximum revision to hash (default: the latest revision)")
@@ -38,14 +38,7 @@ they were last compacted at the same revision. For running members, use
 }
 
 func runHashKV(t *tool, path string, rev int64) error {
-	if err := t.checkFormat(); err != nil {
-		return err
-	}
-	o, err := t.fileOptions()
-	if err != nil {
-		return err
-	}
-	h, err := offline.HashKVOf(path, rev, o)
+	h, err := offline.HashKVOf(path, rev, t.fileOptions())
 	if err != nil {
 		return err
 	}
@@ -81,16 +74,13 @@ root, the command switches to the user that owns the data directory.`,
 }
 
 func runDefrag(t *tool, at bootstrap.Options) error {
-	o, err := t.fileOptions()
-	if err != nil {
-		return err
-	}
 	ctx, stop := cli.InterruptContext()
 	defer stop()
 	named := at
 	var d offline.Defragmented
-	if err = at.DropPrivileges(); err == nil {
-		d, err = offline.Defrag(ctx, at, o)
+	err := at.DropPrivileges()
+	if err == nil {
+		d, err = offline.Defrag(ctx, at, t.fileOptions())
 	}
 	switch {
 	case errors.Is(err, context.Canceled):
@@ -145,14 +135,10 @@ func runMigrate(t *tool, m *offline.Migration, target string) error {
 	if m.Target.Compare(member.Version{Major: 3, Minor: 5}) < 0 {
 		return cli.Failf(cli.ExitBadArgs, `target version %q not supported. Minimal "3.5"`, shortVersion(m.Target))
 	}
-	o, err := t.fileOptions()
-	if err != nil {
-		return err
-	}
 	if err := m.Member.DropPrivileges(); err != nil {
 		return err
 	}
-	done, err := m.Run(o)
+	done, err := m.Run(t.fileOptions())
 	switch {
 	case err != nil:
 		return err

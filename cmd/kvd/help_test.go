@@ -17,6 +17,7 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/config"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/jsonoutput"
 	"kvd/internal/testkit/markdown"
 )
 
@@ -173,6 +174,7 @@ func TestTheReferenceIsCurrent(t *testing.T) {
 	var chapter strings.Builder
 	markdown.Chapter(&chapter, newRootCommand(newTool(io.Discard, io.Discard)), 2)
 	want := testkit.Value(markdown.Fill(string(page), "kvd", chapter.String()))(t)
+	want = testkit.Value(markdown.Fill(want, "kvd-json", jsonoutput.Table(jsonRows())))(t)
 	if *update {
 		testkit.Must(t, os.WriteFile(file, []byte(want), 0o644))
 	} else if want != string(page) {

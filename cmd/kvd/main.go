@@ -67,12 +67,17 @@ func run(args []string, out, errs io.Writer) int {
 // rawCommand is a subcommand that parses its own arguments and returns its exit code.
 type rawCommand func(args []string, out, errs io.Writer) int
 
-func runVersion(args []string, out, errs io.Writer) int {
+func (t *tool) runVersion(args []string, out, errs io.Writer) int {
 	if len(args) > 0 && args[0] != "--help" && args[0] != "-h" {
 		fmt.Fprintf(errs, "Error: kvd version takes no arguments, but got %q\n", args[0])
 		return cli.ExitBadArgs
 	}
-	return printVersion(out)
+	if t.format != "json" {
+		return printVersion(out)
+	}
+	version, commit := kvd.Release(version, commit)
+	t.outcome = t.writeJSON(cli.Version{Version: version, Commit: commit, Etcd: member.EtcdVersion})
+	return 0
 }
 
 // runHelp prints the help of the subcommand that args name, or kvd's own help.
@@ -89,10 +94,6 @@ func runHelp(args []string, out, errs io.Writer) int {
 	}
 	fmt.Fprintf(errs, "Error: %s\n", hint)
 	return cli.ExitBadArgs
-}
-
-func runMemberWithStdin(args []string, out, errs io.Writer) int {
-	return runMember(args, os.Stdin, out, errs)
 }
 
 func printVersion(out io.Writer) int {

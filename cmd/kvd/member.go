@@ -103,7 +103,7 @@ func parseRejoinOptions(args []string) (o provision.RejoinOptions, rest []string
 	return o, rest, nil
 }
 
-func runMember(args []string, in io.Reader, out, errs io.Writer) int {
+func (t *tool) runMember(args []string, out, errs io.Writer) int {
 	isRejoin := len(args) > 0 && args[0] == "rejoin"
 	asksForGroupHelp := len(args) > 0 && isHelp(args[0])
 	asksForRejoinHelp := isRejoin && len(args) > 1 && (args[1] == "--help" || args[1] == "-h")
@@ -131,7 +131,7 @@ func runMember(args []string, in io.Reader, out, errs io.Writer) int {
 	}
 	ctx, stop := cli.InterruptContext()
 	defer stop()
-	ask := func() (bool, error) { return confirm(in, out) }
+	ask := func() (bool, error) { return confirm(ctx, t.in, out) }
 	if err := provision.Rejoin(ctx, c, o, console{out: out}, ask); err != nil {
 		fmt.Fprintln(errs, "kvd member rejoin:", err)
 		return 1

@@ -62,7 +62,7 @@ temporarily needs twice the size of the database.`,
   kvd restore s3://backups/kvd --before 'deleted /registry/secrets/' --data-dir /var/lib/kvd
   kvd restore s3://backups/kvd --before 'deleted /registry/secrets/' --prefix /registry/secrets/ --into https://10.0.0.1:2379
   kvd restore file:///mnt/backup --revision 81234 --data-dir test --bump-revision=0`,
-		Run: t.run(func(cmd *cobra.Command, args []string) error { return runRestore(t, cmd, f, point, live, args) }),
+		Run: t.run(func(cmd *cobra.Command, args []string) error { return runRestore(t, cmd, f, point, live, args) }, reportFormats()...),
 	}
 	t.addFileFlags(cmd)
 	f.addMemberFlags(cmd)
@@ -82,13 +82,10 @@ func runRestore(t *tool, cmd *cobra.Command, f *restoreFlags, point *pointInTime
 		return cli.Failf(cli.ExitBadArgs, "%s is a file, but a continuous backup is a directory or a bucket; "+
 			"use \"kvd snapshot restore\" to create a member from a snapshot, or --into to put its keys back", from)
 	}
-	if err := errors.Join(t.checkFormat(), live.check(cmd.Flags())); err != nil {
+	if err := live.check(cmd.Flags()); err != nil {
 		return err
 	}
-	o, err := t.fileOptions()
-	if err != nil {
-		return err
-	}
+	o := t.fileOptions()
 	ctx, stop := cli.InterruptContext()
 	defer stop()
 	ctx = t.reportingDelays(ctx)
@@ -154,7 +151,7 @@ func restoreMember(ctx context.Context, t *tool, from string, f *restoreFlags, p
 	}
 	r.Snapshot = from
 	reportRestored(t, &r, outcome, "point in time (--at "+rebuilt.At.String()+")")
-	return nil
+	return printRestored(t, outcome, rebuilt.At.String())
 }
 
 // runPreview summarizes the keys in a backup at a point in time, and how a running cluster differs

@@ -198,10 +198,7 @@ func (r *keyRestore) run(ctx context.Context, past *pastDatabase) (err error) {
 		return fmt.Errorf("at revision %d no key began with %q; select an earlier point in time with --before, "+
 			"--at or --revision. To see the prefixes in a backup, use --preview without --into", past.Revision, r.Prefix)
 	}
-	report := r.tool.out
-	if r.tool.format == "json" {
-		report = r.tool.errs
-	}
+	report := r.tool.textOutput()
 	r.showPlan(report, &output)
 	if output.Plan.Writes > 0 && !r.preview {
 		if err := output.Plan.CheckQuota(ctx); err != nil {
@@ -225,7 +222,7 @@ func (r *keyRestore) confirm(ctx context.Context) error {
 	if r.yes {
 		return nil
 	}
-	yes, err := untilDone(ctx, func() (bool, error) { return confirm(r.tool.in, r.tool.errs) })
+	yes, err := confirm(ctx, r.tool.in, r.tool.errs)
 	if err == nil && !yes {
 		return errors.New("canceled; nothing has been changed. Use --yes to skip the confirmation")
 	}

@@ -43,7 +43,7 @@ otherwise, so you can use the command to verify a backup. It rejects the files
 of a running member.`,
 		Example: `  kvd snapshot status /var/backups/kvd.db
   kvd snapshot status -w table /var/backups/kvd.db`,
-		Run: t.run(func(_ *cobra.Command, args []string) error { return runSnapshotStatus(t, args) }),
+		Run: t.run(func(_ *cobra.Command, args []string) error { return runSnapshotStatus(t, args) }, reportFormats()...),
 	}
 }
 
@@ -51,14 +51,7 @@ func runSnapshotStatus(t *tool, args []string) error {
 	if len(args) != 1 {
 		return cli.Failf(cli.ExitBadArgs, "snapshot status requires exactly one argument")
 	}
-	if err := t.checkFormat(); err != nil {
-		return err
-	}
-	o, err := t.fileOptions()
-	if err != nil {
-		return err
-	}
-	s, err := offline.StatusOf(args[0], o)
+	s, err := offline.StatusOf(args[0], t.fileOptions())
 	if err != nil {
 		return err
 	}
@@ -176,18 +169,29 @@ func runSnapshotRestore(t *tool, cmd *cobra.Command, f *restoreFlags, args []str
 		return err
 	}
 	defer done()
-	o, err := t.fileOptions()
-	if err != nil {
-		return err
-	}
 	ctx, stop := cli.InterruptContext()
 	defer stop()
-	outcome, err := f.restore(ctx, t, &r, o)
+	outcome, err := f.restore(ctx, t, &r, t.fileOptions())
 	if err != nil {
 		return explainCancel(err)
 	}
 	reportRestored(t, &r, outcome, "file")
-	return nil
+	return printRestored(t, outcome, "")
+}
+
+// restoredOutput is the JSON output of a restore that creates a member.
+type restoredOutput struct {
+	Cluster  string `json:"cluster"`
+	Member   string `json:"member"`
+	Revision int64  `json:"revision"`
+	At       string `json:"moment,omitempty"`
+}
+
+func printRestored(t *tool, outcome offline.Outcome, at string) error {
+	if t.format != "json" || t.isEtcdutl {
+		return nil
+	}
+	return t.writeJSON(restoredOutput{outcome.Cluster.String(), outcome.ID.String(), outcome.Revision, at})
 }
 
 // restore performs a restore. If the target is the data directory of this host's configured member, it first asks

@@ -35,11 +35,11 @@ func TestSubcommandsReportUsageErrors(t *testing.T) {
 		{"restore file:///none --data-dir " + filepath.Join(dir, "a", "b"), cli.ExitError, "mount its file system"},
 		{"check", cli.ExitBadArgs, "check requires either --data-dir or one file name"},
 		{"check x --data-dir y", cli.ExitBadArgs, "check requires either"},
-		{"check x -w table", cli.ExitBadFeature, "table not supported as output format; use simple or json"},
+		{"check x -w table", cli.ExitBadFeature, "table not supported as output format"},
 		{"check --data-dir " + dir, cli.ExitError, "the directory contains no member"},
 		{"wal dump", cli.ExitBadArgs, "wal dump requires --data-dir or --wal-dir"},
 		{"wal dump --wal-dir " + dir, cli.ExitError, "no write-ahead log"},
-		{"wal dump --wal-dir " + dir + " -w fields", cli.ExitBadFeature, "use simple or json"},
+		{"wal dump --wal-dir " + dir + " -w fields", cli.ExitBadFeature, "fields not supported as output format"},
 		{"wal dump --data-dir " + dir + " extra", cli.ExitError, "unknown command"},
 		{"snapshot status x --timeout=-1s", cli.ExitBadArgs, "--timeout must not be negative"},
 		{"hashkv", cli.ExitError, "accepts 1 arg(s), received 0"},
@@ -176,12 +176,11 @@ func TestImportConfigKeepsGroupOfFile(t *testing.T) {
 func TestProgressIsForTerminalsOnly(t *testing.T) {
 	var out, errs strings.Builder
 	tl := newTool(&out, &errs)
-	o, err := tl.fileOptions()
-	if err != nil || o.Progress != nil {
-		t.Errorf("progress into a pipe (%v)", err)
+	if tl.fileOptions().Progress != nil {
+		t.Error("progress into a pipe")
 	}
 	tl.terminal = true
-	if o, err = tl.fileOptions(); err != nil || o.Progress == nil {
-		t.Errorf("no progress on a terminal (%v)", err)
+	if tl.fileOptions().Progress == nil {
+		t.Error("no progress on a terminal")
 	}
 }

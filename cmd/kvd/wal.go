@@ -47,7 +47,7 @@ its position and exits with code 1.`,
   kvd wal dump --data-dir /var/lib/kvd --start-index 1000 --end-index 1100 --entry-type put,txn
   kvd wal dump --wal-dir /fast/wal --all -w json`,
 		Args: cobra.NoArgs,
-		Run:  t.run(func(*cobra.Command, []string) error { return runWALDump(t, &d, at) }),
+		Run:  t.run(func(*cobra.Command, []string) error { return runWALDump(t, &d, at) }, "simple", "json"),
 	}
 	flags := cmd.Flags()
 	flags.StringVar(&at.DataDir, "data-dir", "", "Path to the member's data directory")
@@ -64,11 +64,8 @@ its position and exits with code 1.`,
 }
 
 func runWALDump(t *tool, d *offline.Dump, at bootstrap.Options) error {
-	switch {
-	case at.DataDir == "" && at.WALDir == "":
+	if at.DataDir == "" && at.WALDir == "" {
 		return cli.Failf(cli.ExitBadArgs, "wal dump requires --data-dir or --wal-dir")
-	case t.format != "simple" && t.format != "json":
-		return cli.Failf(cli.ExitBadFeature, "%s not supported as output format; use simple or json", t.format)
 	}
 	d.Dir = at.Paths().Log
 	out := bufio.NewWriter(t.out)

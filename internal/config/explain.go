@@ -13,6 +13,15 @@ import (
 // jsonFlag selects JSON output for Check and Explain. It is not a configuration option.
 const jsonFlag = "--json"
 
+// CheckReport is the JSON form of the result of Check.
+type CheckReport struct {
+	Valid    bool     `json:"valid"`
+	File     string   `json:"file,omitempty"`
+	DropIns  []string `json:"drop_ins,omitempty"`
+	Faults   Errors   `json:"faults,omitempty"`
+	Warnings []string `json:"warnings,omitempty"`
+}
+
 // Check validates a configuration and returns a report, which is JSON if args contains --json. The
 // status is 0 if the server would start and ExitStatus otherwise. args, environ and readFile are as
 // for LoadForTools. If examine is not nil, Check calls it to inspect the resources that the
@@ -25,13 +34,7 @@ func Check(args, environ []string, readFile ReadFile, examine func(*Config) Erro
 			err = errs
 		}
 	}
-	report := struct {
-		Valid    bool     `json:"valid"`
-		File     string   `json:"file,omitempty"`
-		DropIns  []string `json:"drop_ins,omitempty"`
-		Faults   Errors   `json:"faults,omitempty"`
-		Warnings []string `json:"warnings,omitempty"`
-	}{Valid: err == nil}
+	report := CheckReport{Valid: err == nil}
 	if err != nil && !errors.As(err, &report.Faults) {
 		return Usage(nil), 0
 	}
@@ -70,6 +73,20 @@ func Check(args, environ []string, readFile ReadFile, examine func(*Config) Erro
 	return b.String(), status
 }
 
+// Explanation is the JSON form of the result of Explain.
+type Explanation struct {
+	File     string            `json:"file,omitempty"`
+	Options  []explainedOption `json:"options"`
+	Warnings []string          `json:"warnings,omitempty"`
+}
+
+type explainedOption struct {
+	Section string `json:"section"`
+	Key     string `json:"key"`
+	Value   string `json:"value"`
+	Origin  string `json:"origin"`
+}
+
 // Explain returns the value and source of each option, as text or JSON. If the configuration is
 // invalid, it returns the report from Check instead.
 func Explain(args, environ []string, readFile ReadFile) (text string, status int) {
@@ -78,13 +95,7 @@ func Explain(args, environ []string, readFile ReadFile) (text string, status int
 	if err != nil {
 		return Check(args, environ, readFile, nil)
 	}
-	type row struct {
-		Section string `json:"section"`
-		Key     string `json:"key"`
-		Value   string `json:"value"`
-		Origin  string `json:"origin"`
-	}
-	var rows []row
+	var rows []explainedOption
 	for _, s := range sections(c) {
 		for _, o := range s.options {
 			text := o.value.text()
@@ -92,16 +103,12 @@ func Explain(args, environ []string, readFile ReadFile) (text string, status int
 				text = g.effective()
 			}
 			if !o.is(notInFile) {
-				rows = append(rows, row{s.title, o.name, o.redact(text), c.Origin(o.name).String()})
+				rows = append(rows, explainedOption{s.title, o.name, o.redact(text), c.Origin(o.name).String()})
 			}
 		}
 	}
 	if asJSON {
-		return toJSON(struct {
-			File     string   `json:"file,omitempty"`
-			Options  []row    `json:"options"`
-			Warnings []string `json:"warnings,omitempty"`
-		}{c.File, rows, c.Warnings}), 0
+		return toJSON(Explanation{c.File, rows, c.Warnings}), 0
 	}
 	cells := [][3]string{{"OPTION", "VALUE", "ORIGIN"}}
 	for _, r := range rows {

@@ -236,7 +236,7 @@ certificates among them. The [rarely needed](#rarely-needed) options are listed 
   use the credential that systemd passes with ` + "`LoadCredential=NAME:…`" + `.
 - **Errors** are all reported at once, with file, line and column, and kvd exits with status 78.
   ` + "`kvd config check`" + ` reports them without starting the server, and ` + "`kvd config explain`" + ` prints each value and its
-  source. Both accept ` + "`--json`" + `. When run from a terminal, these commands and ` + "`kvd member rejoin`" + ` do not check
+  source. Both accept ` + "`-w json`" + `. When run from a terminal, these commands and ` + "`kvd member rejoin`" + ` do not check
   credentials, and they assume the data directory of the packaged units: ` + "`/var/lib/kvd`" + ` for ` + "`/etc/kvd/kvd.toml`" + `,
   and ` + "`/var/lib/kvd/NAME`" + ` for ` + "`/etc/kvd/NAME.toml`" + `.
 - **A joining host** gets the options marked *inherited* [from its cluster](../guides/cluster-membership.md#add-a-member).

@@ -3,6 +3,7 @@
 package cli
 
 import (
+	"bufio"
 	"context"
 	"errors"
 	"fmt"
@@ -14,6 +15,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"kvd/internal/base/bounded"
 	"kvd/internal/base/terminal"
 )
 
@@ -126,6 +128,49 @@ func OneOf(words ...string) cobra.CompletionFunc {
 
 // Formats returns the values of --write-out.
 func Formats() []string { return []string{"fields", "json", "protobuf", "simple", "table"} }
+
+// UnsupportedFormat returns the error for an output format that a command does not have.
+func UnsupportedFormat(format string) error {
+	return Failf(ExitBadFeature, "%s not supported as output format", format)
+}
+
+// Version is the JSON output of "version".
+type Version struct {
+	Version string `json:"version"`
+	Commit  string `json:"commit"`
+	Etcd    string `json:"etcd_version"`
+}
+
+// Ask prints a prompt and returns the line that the user types. The end of the input is not an error.
+func Ask(ctx context.Context, in io.Reader, out io.Writer, prompt string) (string, error) {
+	fmt.Fprint(out, prompt)
+	line, err := UntilDone(ctx, func() (string, error) { return bounded.ReadLine(bufio.NewReader(in), bounded.ReplyBytes) })
+	if errors.Is(err, io.EOF) {
+		fmt.Fprintln(out)
+		err = nil
+	}
+	return strings.TrimSpace(line), err
+}
+
+// UntilDone waits until read returns or ctx is canceled. A read from standard input cannot be
+// interrupted, so after a cancellation its goroutine remains until the process exits.
+func UntilDone[T any](ctx context.Context, read func() (T, error)) (value T, err error) {
+	type outcome struct {
+		value T
+		err   error
+	}
+	done := make(chan outcome, 1)
+	go func() {
+		value, err := read()
+		done <- outcome{value, err}
+	}()
+	select {
+	case o := <-done:
+		return o.value, o.err
+	case <-ctx.Done():
+		return value, ctx.Err()
+	}
+}
 
 // IsYes reports whether the reply to a [y/N] prompt is a confirmation.
 func IsYes(reply string) bool {

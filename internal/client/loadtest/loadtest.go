@@ -99,16 +99,19 @@ func (r *Result) add(took time.Duration, err error) {
 // Failed reports whether any write returned an error.
 func (r *Result) Failed() bool { return len(r.errors) > 0 }
 
-func (r *Result) rate() float64 { return float64(len(r.seconds)) / r.took.Seconds() }
+// Rate returns the successful requests per second.
+func (r *Result) Rate() float64 { return float64(len(r.seconds)) / r.took.Seconds() }
 
-func (r *Result) slowest() float64 {
+// Slowest returns the highest latency, in seconds.
+func (r *Result) Slowest() float64 {
 	if len(r.seconds) == 0 {
 		return 0
 	}
 	return slices.Max(r.seconds)
 }
 
-func (r *Result) deviation() float64 {
+// Deviation returns the standard deviation of the latency, in seconds.
+func (r *Result) Deviation() float64 {
 	if len(r.seconds) == 0 {
 		return 0
 	}
@@ -138,9 +141,9 @@ func (r *Result) Verdict(wanted int) (lines []string, ok bool) {
 		lines = r.ErrorLines()
 		ok = false
 	}
-	check(r.rate()/float64(wanted) > 0.9, "PASS: Throughput is %d writes/s", "FAIL: Throughput too low: %d writes/s", int(r.rate())+1)
-	check(r.slowest() <= 0.5, "PASS: Slowest request took %fs", "Slowest request took too long: %fs", r.slowest())
-	check(r.deviation() <= 0.1, "PASS: Stddev is %fs", "Stddev too high: %fs", r.deviation())
+	check(r.Rate()/float64(wanted) > 0.9, "PASS: Throughput is %d writes/s", "FAIL: Throughput too low: %d writes/s", int(r.Rate())+1)
+	check(r.Slowest() <= 0.5, "PASS: Slowest request took %fs", "Slowest request took too long: %fs", r.Slowest())
+	check(r.Deviation() <= 0.1, "PASS: Stddev is %fs", "Stddev too high: %fs", r.Deviation())
 	return lines, ok
 }
 
