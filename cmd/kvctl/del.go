@@ -6,7 +6,6 @@ import (
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/protobuf/proto"
 
 	"kvd/cmd/internal/cli"
 )
@@ -102,5 +101,3 @@ func (v delView) fields(out *outputBuffer) {
 		out.pairFields("Prev", kv)
 	}
 }
-
-func (v delView) message() proto.Message { return v.DeleteRangeResponse }

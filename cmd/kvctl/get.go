@@ -10,7 +10,6 @@ import (
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/protobuf/proto"
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/client/browse"
@@ -292,5 +291,3 @@ func (v getView) fields(out *outputBuffer) {
 	out.line(`"More" :`, v.GetMore())
 	out.line(`"Count" :`, v.GetCount())
 }
-
-func (v getView) message() proto.Message { return v.RangeResponse }

@@ -47,6 +47,7 @@ func etcdRows() (rows []jsonoutput.Row) {
 		{"endpoint status"},
 		{"endpoint hashkv"},
 		{"downgrade validate", "3.6.0"},
+		{"downgrade cancel"},
 		{"member list"},
 		{"move-leader", "one"},
 		{"member update", "one --peer-urls=$(kvctl member list | cut -d, -f4 | tr -d ' ')"},
@@ -72,12 +73,11 @@ func etcdRows() (rows []jsonoutput.Row) {
 	return append(rows, []jsonoutput.Row{
 		{Command: "member promote", Script: "kvctl -w json member promote one", Schema: asEtcdctl, Status: 1, Fails: "learner"},
 		{Command: "downgrade enable", Script: "kvctl -w json downgrade enable 3.0.0", Schema: asEtcdctl, Status: 1, Fails: "version"},
-		{Command: "downgrade cancel", Script: "kvctl -w json downgrade cancel", Schema: asEtcdctl, Status: 1, Fails: "downgrade"},
 		{Command: "role limit", Script: "kvctl role add app >&2; kvctl -w json role limit app watches=5", Schema: role},
 		{Command: "role get", Script: "kvctl -w json role get app", Schema: role},
 		{
 			Command: "user get --detail", Schema: "one `AuthRoleGetResponse` per line",
-			Script: "kvctl user add v:pw >&2; kvctl user grant-role v root >&2; echo pw | kvctl -w json --user=v user get v --detail",
+			Script: "kvctl user add v:pw >&2; kvctl user grant-role v app >&2; echo pw | kvctl -w json --user=v user get v --detail",
 		},
 	}...)
 }
@@ -133,7 +133,7 @@ func caRows() []jsonoutput.Row {
 			Note: "See [Certificates](certificates.md)",
 		},
 		{
-			Command: "cluster certificates --export", Script: "kvctl -w json cluster certificates --export=four --name=four --host=127.0.0.1",
+			Command: "cluster certificates --export", Script: "kvctl -w json cluster certificates --export=exported",
 			Schema: issuedOutput{}, Note: issued,
 		},
 		{Command: "cluster revoke", Script: "kvctl -w json cluster revoke web", Schema: revokeOutput{}},
@@ -245,5 +245,12 @@ func TestProgressOfAWatchIsNotTextAmongJSON(t *testing.T) {
 	theirs, ours := runWith([]string{"NAME=etcdctl"}, "", args), runWith(nil, "", args)
 	if !strings.Contains(theirs.out, "progress notify") || strings.Contains(ours.out, "progress notify") {
 		t.Errorf("as etcdctl: %+v\nas kvctl: %+v", theirs, ours)
+	}
+}
+
+func TestRefusalToStopHasAReasonInJSON(t *testing.T) {
+	code, output, _ := atMember(t, 200, `{"name":"one","wait":{"reason":"quorum","detail":"two"}}`, "member", "may-stop", "-w", "json")
+	if want := `{"member":"one","may_stop":false,"lock_seconds":0,"reason":"quorum"}`; code != cli.ExitError || !strings.HasPrefix(output, want) {
+		t.Errorf("exit code %d: %s", code, output)
 	}
 }

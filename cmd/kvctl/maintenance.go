@@ -12,7 +12,6 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/protobuf/proto"
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/doctor"
@@ -70,8 +69,6 @@ func (v alarmView) fields(out *outputBuffer) {
 		out.line()
 	}
 }
-
-func (v alarmView) message() proto.Message { return v.AlarmResponse }
 
 func newCompactionCommand(p *program) *cobra.Command {
 	var physical bool

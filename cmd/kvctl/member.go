@@ -10,7 +10,6 @@ import (
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/protobuf/proto"
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/client/apiclient"
@@ -88,8 +87,6 @@ func (v membersView) fields(out *outputBuffer) {
 		out.line()
 	}
 }
-
-func (v membersView) message() proto.Message { return v.MemberListResponse }
 
 func (v membersView) json(hex bool) any {
 	if !hex {

@@ -249,8 +249,6 @@ func (v memberAdded) hint() string {
 	return h
 }
 
-func (v memberAdded) message() proto.Message { return v.MemberAddResponse }
-
 func (v memberAdded) json(hex bool) any {
 	if !hex {
 		return v.MemberAddResponse

@@ -19,7 +19,7 @@ import (
 
 // view is the printable result of a command. Every view supports the simple and JSON formats (see
 // jsonOf). It supports the fields, table and protobuf formats if it implements the corresponding
-// interface below.
+// interface below. For protobuf, it can also embed the message.
 type view interface{ simple(out *outputBuffer) }
 
 type (
@@ -67,7 +67,9 @@ func supports(format string, a view) error {
 	case "table":
 		_, ok = a.(tableView)
 	case "protobuf":
+		_, embedsMessage := a.(proto.Message)
 		_, ok = a.(messageView)
+		ok = ok || embedsMessage
 	}
 	if !ok {
 		return cli.UnsupportedFormat(format)
@@ -89,7 +91,11 @@ func (p *program) print(a view) error {
 	case "json":
 		return p.writeJSON(jsonOf(a, out.hex))
 	case "protobuf":
-		bin, err := proto.Marshal(a.(messageView).message())
+		message, _ := a.(proto.Message)
+		if a, ok := a.(messageView); ok {
+			message = a.message()
+		}
+		bin, err := proto.Marshal(message)
 		if err != nil {
 			return err
 		}
@@ -121,9 +127,6 @@ func (p *program) printLine(format string, args ...any) error {
 func (p *program) printText(object any, text string) error {
 	if p.isJSON {
 		return p.writeJSON(object)
-	}
-	if text == "" { // Even an empty write can fail.
-		return nil
 	}
 	return p.write(p.out, []byte(text))
 }

@@ -12,7 +12,6 @@ import (
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/protobuf/proto"
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/base/bounded"
@@ -173,5 +172,3 @@ func (v putView) fields(out *outputBuffer) {
 		out.pairFields("Prev", v.GetPrevKv())
 	}
 }
-
-func (v putView) message() proto.Message { return v.PutResponse }

@@ -9,7 +9,6 @@ import (
 	"go.etcd.io/etcd/api/v3/authpb"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/protobuf/proto"
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/client/apiclient"
@@ -258,8 +257,6 @@ func (v roleView) json(bool) any {
 	}{v.AuthRoleGetResponse, usage.LimitsIn(v.GetPerm()), v.used}
 }
 
-func (v roleView) message() proto.Message { return v.AuthRoleGetResponse }
-
 type rolesView struct{ *pb.AuthRoleListResponse }
 
 func (v rolesView) simple(out *outputBuffer) {
@@ -276,5 +273,3 @@ func (v rolesView) fields(out *outputBuffer) {
 	}
 	out.line()
 }
-
-func (v rolesView) message() proto.Message { return v.AuthRoleListResponse }

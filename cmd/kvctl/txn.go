@@ -11,7 +11,6 @@ import (
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/protobuf/proto"
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/base/bounded"
@@ -304,35 +303,24 @@ func (v txnView) fields(out *outputBuffer) {
 	}
 }
 
-func (v txnView) message() proto.Message { return v.TxnResponse }
-
 // json defines its own types, because the generated ones would be encoded with Go field names
 // instead of the API's names.
 func (v txnView) json(bool) any {
 	type named struct {
-		Range  any `json:"response_range,omitempty"`
-		Put    any `json:"response_put,omitempty"`
-		Delete any `json:"response_delete_range,omitempty"`
+		Range  *pb.RangeResponse       `json:"response_range,omitempty"`
+		Put    *pb.PutResponse         `json:"response_put,omitempty"`
+		Delete *pb.DeleteRangeResponse `json:"response_delete_range,omitempty"`
 	}
-	type response struct {
+	type part struct {
 		Response named `json:"Response"`
 	}
 	whole := struct {
 		Header    *pb.ResponseHeader `json:"header,omitempty"`
 		Succeeded bool               `json:"succeeded,omitempty"`
-		Responses []response         `json:"responses,omitempty"`
+		Responses []part             `json:"responses,omitempty"`
 	}{Header: v.GetHeader(), Succeeded: v.GetSucceeded()}
-	for _, part := range v.parts() {
-		var r response
-		switch part := part.(type) {
-		case getView:
-			r.Response.Range = part.message()
-		case putView:
-			r.Response.Put = part.message()
-		case delView:
-			r.Response.Delete = part.message()
-		}
-		whole.Responses = append(whole.Responses, r)
+	for _, r := range v.GetResponses() {
+		whole.Responses = append(whole.Responses, part{named{r.GetResponseRange(), r.GetResponsePut(), r.GetResponseDeleteRange()}})
 	}
 	return whole
 }

@@ -9,7 +9,6 @@ import (
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/protobuf/proto"
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/base/bounded"
@@ -263,5 +262,3 @@ func (v usersView) simple(out *outputBuffer) {
 		out.line(user)
 	}
 }
-
-func (v usersView) message() proto.Message { return v.AuthUserListResponse }

@@ -257,13 +257,11 @@ func (f *pointInTimeFlags) open(ctx context.Context, t *tool, h *backup.History,
 }
 
 // read builds the selected database in a temporary file and calls do with it.
-func (f *pointInTimeFlags) read(
-	ctx context.Context, t *tool, h *backup.History, progress restore.Progress, do func(*pastDatabase) error,
-) error {
+func (f *pointInTimeFlags) read(ctx context.Context, t *tool, h *backup.History, do func(*pastDatabase) error) error {
 	dir := restore.TempDir()
 	reader := restore.NewReader(h, dir)
 	reader.OnePoint = f.before == ""
-	reader.Progress = progress
+	reader.Progress = t.fileOptions().Progress
 	defer reader.Close() //nolint:errcheck // the database is discarded
 	defer restore.TuneGC()()
 	opened, err := f.open(ctx, t, h, reader)
@@ -275,16 +273,14 @@ func (f *pointInTimeFlags) read(
 
 // rebuild writes the database that the flags select to path. The caller copies it into the new
 // member.
-func (f *pointInTimeFlags) rebuild(
-	ctx context.Context, t *tool, h *backup.History, path string, progress restore.Progress,
-) (rebuilt restore.Rebuilt, err error) {
+func (f *pointInTimeFlags) rebuild(ctx context.Context, t *tool, h *backup.History, path string) (rebuilt restore.Rebuilt, err error) {
 	defer restore.TuneGC()()
 	defer reportSkipped(t.errs, h)
 	reader := restore.NewReader(h, filepath.Dir(path))
-	reader.Progress = progress
+	reader.Progress = t.fileOptions().Progress
 	goal, _, err := f.find(ctx, t, h, reader)
 	if err = errors.Join(err, reader.Close()); err != nil {
 		return rebuilt, err
 	}
-	return restore.Rebuild(ctx, h, goal, path, progress)
+	return restore.Rebuild(ctx, h, goal, path, reader.Progress)
 }

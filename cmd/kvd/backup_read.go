@@ -20,7 +20,7 @@ import (
 )
 
 // backupReader is the work of a hidden command that reads a backup for kvctl or the web UI.
-type backupReader func(ctx context.Context, point *pointInTimeFlags, h *backup.History, progress restore.Progress) error
+type backupReader func(ctx context.Context, point *pointInTimeFlags, h *backup.History) error
 
 // newBackupReaderCommand returns such a command. As in kvctl, its --at also takes a revision.
 func newBackupReaderCommand(t *tool, name, short string, read backupReader) *cobra.Command {
@@ -43,7 +43,7 @@ func newBackupReaderCommand(t *tool, name, short string, read backupReader) *cob
 			if err != nil {
 				return err
 			}
-			return read(ctx, point, h, t.fileOptions().Progress)
+			return read(ctx, point, h)
 		}),
 	}
 	point.add(cmd.Flags())
@@ -54,14 +54,14 @@ func newBackupReaderCommand(t *tool, name, short string, read backupReader) *cob
 // a socket pair. It restores the backup, prints a line, and then serves gRPC on that socket.
 func newBackupServeCommand(t *tool) *cobra.Command {
 	return newBackupReaderCommand(t, "serve", "Serves the keys of a backup to kvctl",
-		func(ctx context.Context, point *pointInTimeFlags, h *backup.History, progress restore.Progress) error {
+		func(ctx context.Context, point *pointInTimeFlags, h *backup.History) error {
 			socket, _ := t.in.(*os.File)
 			conn, err := net.FileConn(socket)
 			if err != nil {
 				return fmt.Errorf("standard input is not a socket: %w", err)
 			}
 			defer conn.Close()
-			return point.read(ctx, t, h, progress, func(past *pastDatabase) error {
+			return point.read(ctx, t, h, func(past *pastDatabase) error {
 				if err := t.write("ready\n"); err != nil {
 					return err
 				}
@@ -74,7 +74,7 @@ func newBackupServeCommand(t *tool) *cobra.Command {
 func newBackupHistoryCommand(t *tool) *cobra.Command {
 	var q restore.HistoryQuery
 	cmd := newBackupReaderCommand(t, "history", "Prints the history of the key on standard input for kvctl and the web UI",
-		func(ctx context.Context, point *pointInTimeFlags, h *backup.History, progress restore.Progress) (err error) {
+		func(ctx context.Context, point *pointInTimeFlags, h *backup.History) (err error) {
 			q.Key, err = cli.UntilDone(ctx, func() ([]byte, error) { return bounded.ReadAll(t.in, bounded.FileBytes) })
 			if err != nil {
 				return fmt.Errorf("read the key: %w", err)
@@ -82,19 +82,17 @@ func newBackupHistoryCommand(t *tool) *cobra.Command {
 			if len(q.Key) == 0 {
 				return cli.Failf(cli.ExitBadArgs, "the key is empty")
 			}
-			return printKeyHistory(ctx, t, point, h, progress, q)
+			return printKeyHistory(ctx, t, point, h, q)
 		})
 	cmd.Flags().IntVar(&q.Limit, "limit", 0, "Print only this many of the newest lines")
 	cmd.Flags().BoolVar(&q.NoValues, "no-values", false, "Omit the values")
 	return cmd
 }
 
-func printKeyHistory(
-	ctx context.Context, t *tool, point *pointInTimeFlags, h *backup.History, progress restore.Progress, q restore.HistoryQuery,
-) (err error) {
+func printKeyHistory(ctx context.Context, t *tool, point *pointInTimeFlags, h *backup.History, q restore.HistoryQuery) (err error) {
 	dir := restore.TempDir()
 	reader := restore.NewReader(h, dir)
-	reader.Progress = progress
+	reader.Progress = t.fileOptions().Progress
 	defer reader.Close() //nolint:errcheck // the database is discarded
 	defer restore.TuneGC()()
 	defer reportSkipped(t.errs, h)

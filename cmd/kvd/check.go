@@ -77,6 +77,7 @@ func runCheck(t *tool, at *bootstrap.Options, args []string) error {
 		return err
 	}
 	if t.format == "json" {
+		report.Findings = append([]offline.Finding{}, report.Findings...) // not null
 		err = t.writeJSON(report)
 	} else {
 		err = t.write(reportText(report))

@@ -149,7 +149,7 @@ func recoverySource(t *tool, from, replace string, point *pointInTimeFlags) (s p
 	}
 	s.Selection = fmt.Sprintf("%q %d %q %q", point.at, point.revision, point.before, point.generation)
 	s.Fetch = func(ctx context.Context, scratch string, running provision.RunningRevision) (provision.Fetched, error) {
-		return fetchBackup(ctx, t, point, from, filepath.Join(scratch, "db"), running, s.Files.Progress)
+		return fetchBackup(ctx, t, point, from, filepath.Join(scratch, "db"), running)
 	}
 	_, err = point.goal()
 	return s, err
@@ -168,8 +168,7 @@ func (f *pointInTimeFlags) end(h *backup.History) int64 {
 
 // fetchBackup builds the selected point in time of a continuous backup as a database at path.
 func fetchBackup(
-	ctx context.Context, t *tool, point *pointInTimeFlags, from, path string,
-	running provision.RunningRevision, progress restore.Progress,
+	ctx context.Context, t *tool, point *pointInTimeFlags, from, path string, running provision.RunningRevision,
 ) (provision.Fetched, error) {
 	fetched := provision.Fetched{Path: path}
 	history, err := point.list(ctx, from)
@@ -192,6 +191,6 @@ func fetchBackup(
 		fetched.LatestRevision = fetched.End
 	}
 	fetched.Describe(history)
-	_, err = point.rebuild(ctx, t, history, path, progress)
+	_, err = point.rebuild(ctx, t, history, path)
 	return fetched, err
 }

@@ -93,7 +93,7 @@ func runRestore(t *tool, cmd *cobra.Command, f *restoreFlags, point *pointInTime
 	case len(live.into) > 0:
 		return restoreKeys(ctx, t, from, point, live, o)
 	case live.preview:
-		return explainCancel(runPreview(ctx, t, from, point, live, o))
+		return explainCancel(runPreview(ctx, t, from, point, live))
 	}
 	return explainCancel(restoreMember(ctx, t, from, f, point, o))
 }
@@ -140,7 +140,7 @@ func restoreMember(ctx context.Context, t *tool, from string, f *restoreFlags, p
 			return err
 		}
 		r.Snapshot = filepath.Join(scratch, "db")
-		if rebuilt, err = point.rebuild(ctx, t, history, r.Snapshot, o.Progress); err != nil {
+		if rebuilt, err = point.rebuild(ctx, t, history, r.Snapshot); err != nil {
 			return err
 		}
 		outcome, err = f.restore(ctx, t, &r, o, history.Cluster, history.Archive.Cluster)
@@ -156,14 +156,14 @@ func restoreMember(ctx context.Context, t *tool, from string, f *restoreFlags, p
 
 // runPreview summarizes the keys in a backup at a point in time, and how a running cluster differs
 // from them.
-func runPreview(ctx context.Context, t *tool, from string, point *pointInTimeFlags, live *liveFlags, o offline.Options) error {
+func runPreview(ctx context.Context, t *tool, from string, point *pointInTimeFlags, live *liveFlags) error {
 	stopGuard := daemon.GuardChild(t.errs)
 	defer stopGuard()
 	history, err := point.list(ctx, from)
 	if err != nil {
 		return err
 	}
-	return point.read(ctx, t, history, o.Progress, func(past *pastDatabase) error {
+	return point.read(ctx, t, history, func(past *pastDatabase) error {
 		result := &previewResult{
 			Cluster: history.Cluster, At: past.At.String(), Revision: past.Revision, Candidates: past.candidates,
 		}

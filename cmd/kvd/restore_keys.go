@@ -141,7 +141,7 @@ func restoreKeys(ctx context.Context, t *tool, from string, point *pointInTimeFl
 			return explainCancel(err)
 		}
 	}
-	return explainCancel(point.read(ctx, t, history, o.Progress, func(past *pastDatabase) error { return r.run(ctx, past) }))
+	return explainCancel(point.read(ctx, t, history, func(past *pastDatabase) error { return r.run(ctx, past) }))
 }
 
 func (r *keyRestore) otherClusterError(found string) error {
