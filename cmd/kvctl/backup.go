@@ -37,7 +37,7 @@ func (o *backupOptions) wanted() bool { return *o != backupOptions{} }
 func (p *program) runBackupReader(name string, o *backupOptions, in io.Reader, consume func(context.Context, io.Reader) error) error {
 	if o.target == "" {
 		return cli.Failf(cli.ExitBadArgs, "--at, --generation and --backup-key-file require --backup; "+
-			"to read an earlier revision from the cluster, use \"kvctl get --rev\"")
+			"to read an earlier revision from the cluster, use %s", p.kvctl("get --rev"))
 	}
 	interrupted, stop := hangUpContext()
 	defer stop()

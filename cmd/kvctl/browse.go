@@ -22,6 +22,7 @@ import (
 	"kvd/internal/base/terminal/progress"
 	"kvd/internal/client/browse"
 	"kvd/internal/client/keys"
+	"kvd/internal/doctor"
 )
 
 // keyWork is the work of a command that uses package keys. A signal cancels ctx.
@@ -71,8 +72,7 @@ func (s *session) withKeys(do keyWork) error {
 		return ctx.Err()
 	}
 	// The client reports only the timeout, and logs why it could not connect.
-	_, cause, found := strings.Cut(s.LastWarning.String(), "latest balancer error: ")
-	if found && errors.Is(err, context.DeadlineExceeded) {
+	if cause := doctor.NoConnection.Detail(s.LastWarning.String()); cause != "" && errors.Is(err, context.DeadlineExceeded) {
 		err = fmt.Errorf("%w: %s", err, cause)
 	}
 	e := *cli.AsError(err)
@@ -111,7 +111,7 @@ func (p *program) scanKeys(cmd *cobra.Command, usage string, do keyWork, views .
 		if errors.Is(err, rpctypes.ErrPermissionDenied) {
 			return &cli.Error{
 				Code: cli.ExitError, Err: err,
-				Hint: `give a prefix under which your roles can read every key, as in "` + usage + `"`,
+				Hint: "give a prefix under which your roles can read every key, as in " + p.kvctl(usage),
 			}
 		}
 		return err
@@ -160,7 +160,7 @@ the key names. To compute them, kvctl reads all values below the prefix.`,
 	separator := cmd.Flags().String("separator", "/", "separator between the components of a key (empty for a flat list)")
 	return p.keyCommand(cmd, 0, func(args []string) error {
 		q := browse.ListRequest{Prefix: browse.Key(optionalPrefix(args)), Separator: browse.Key(*separator)}
-		return p.readKeys(cmd, &from, "kvctl ls PREFIX", func(ctx context.Context, c keys.Cluster) error {
+		return p.readKeys(cmd, &from, "ls PREFIX", func(ctx context.Context, c keys.Cluster) error {
 			parts, err := p.readable(ctx, c, string(q.Prefix))
 			if err != nil {
 				return err
@@ -209,7 +209,7 @@ All keys are read at one revision. Like grep, find exits with 1 if nothing match
 			return cli.Fail(cli.ExitBadArgs, err)
 		}
 		found := false
-		err := p.readKeys(cmd, &from, "kvctl find --prefix PREFIX PATTERN", func(ctx context.Context, c keys.Cluster) error {
+		err := p.readKeys(cmd, &from, "find --prefix PREFIX PATTERN", func(ctx context.Context, c keys.Cluster) error {
 			parts, err := p.readable(ctx, c, *prefix)
 			if err != nil {
 				return err
@@ -320,7 +320,7 @@ that key.`,
 		GroupID: groupLocks,
 	}
 	return p.keyCommand(cmd, 0, func(args []string) error {
-		return p.scanKeys(cmd, "kvctl locks PREFIX", func(ctx context.Context, c keys.Cluster) error {
+		return p.scanKeys(cmd, "locks PREFIX", func(ctx context.Context, c keys.Cluster) error {
 			list, err := browse.Locks(ctx, c, optionalPrefix(args))
 			if err != nil {
 				return err

@@ -94,7 +94,7 @@ func deleteCheckKeys(s *session, c *clientv3.Client, o *checkOptions) error {
 	defer cancel()
 	resp, err := c.Delete(ctx, o.prefix, clientv3.WithPrefix())
 	if err != nil {
-		return fmt.Errorf("cleanup failed during key deletion; retry with \"kvctl del --prefix %s\": %w", shell.Quote(o.prefix), err)
+		return fmt.Errorf("cleanup failed during key deletion; retry with %s: %w", s.kvctl("del --prefix "+shell.Quote(o.prefix)), err)
 	}
 	// An output error must not stop the cleanup. It recurs when the result is printed.
 	announce := func(format string, arg any) { _ = s.printLine(format, arg) }

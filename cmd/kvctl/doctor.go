@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"strings"
@@ -14,6 +15,7 @@ import (
 	"kvd/internal/client/subprocess"
 	"kvd/internal/client/support"
 	"kvd/internal/doctor"
+	"kvd/internal/health/remedy"
 )
 
 func newDoctorCommand(p *program) *cobra.Command {
@@ -23,9 +25,9 @@ func newDoctorCommand(p *program) *cobra.Command {
 		Long: `Checks the cluster for problems and suggests a fix for each one. It changes nothing.
 
 The checks cover quorum and leadership, connectivity between members, replication lag,
-hung and slow disks, latency, clocks, versions, alarms, free space, compaction, data
-consistency, backups, certificates and their signers, access control, advertised
-addresses, and endpoints that belong to different clusters.
+hung and slow disks, latency, clocks, versions, alarms, free space, role limits,
+compaction, data consistency, backups, certificates and their signers, access control,
+advertised addresses, and endpoints that belong to different clusters.
 
 Root causes are listed first. The problems that follow from each cause are summarized on
 one line. Use -w table or -w json to list every finding. In JSON, a consequence follows
@@ -42,24 +44,20 @@ func runDoctor(s *session, _ *cobra.Command) error {
 	ctx, cancel := cli.InterruptContext()
 	defer cancel()
 	client := s.silenceLog().DoctorClient()
-	v, err := s.survey(ctx, client)
+	findings, err := s.examine(ctx, client)
+	if _, missing := os.Stat(s.Socket()); missing != nil || err != nil { // A running member has no pending recovery.
+		findings = append(findings, s.pendingRecoveries(ctx)...)
+	}
+	shell := s.shell
+	if s.globals.format == "json" { // The output is the same with and without a terminal.
+		shell = remedy.Shell{Supervisor: shell.Supervisor}
+	}
+	d := newDiagnosis(findings, shell)
 	if err != nil {
-		for _, f := range s.pendingRecoveries(ctx) {
-			s.warnf("Warning: %s. %s\n", f.Found, f.Remedy)
+		for _, f := range d {
+			s.warnf("Warning: %s; %s\n", f.Found, f.Remedy)
 		}
 		return err
-	}
-	bar := s.bar("comparing the members' data", 0, nil)
-	d := newDiagnosis(doctor.Examine(ctx, client, v, doctor.Options{Hashes: true, CertificateFile: s.globals.cert}))
-	bar.Clear()
-	for i := range d {
-		d[i].Remedy = s.engine.Adapt(d[i].Remedy)
-		if s.globals.format != "json" {
-			d[i].Remedy = s.connection.addTo(d[i].Remedy)
-		}
-	}
-	if _, err := os.Stat(s.Socket()); err != nil { // A running member has no pending recovery.
-		d = append(d, s.pendingRecoveries(ctx)...)
 	}
 	if ctx.Err() != nil { // canceled requests would be reported as failures
 		return cli.Failf(cli.ExitInterrupted, "interrupted")
@@ -73,22 +71,49 @@ func runDoctor(s *session, _ *cobra.Command) error {
 	return nil
 }
 
-func (s *session) pendingRecoveries(ctx context.Context) diagnosis {
+// examine surveys and examines the cluster. That no endpoint responds is a finding too.
+func (s *session) examine(ctx context.Context, client *doctor.Client) ([]doctor.Finding, error) {
+	v, err := s.survey(ctx, client)
+	if err == nil {
+		defer s.bar("comparing the members' data", 0, nil).Clear()
+		return doctor.Examine(ctx, client, v, doctor.Options{Hashes: true, CertificateFile: s.globals.cert}), nil
+	}
+	advice := s.connectionRemedy(err)
+	if !errors.Is(err, context.DeadlineExceeded) || len(advice) == 0 && s.LogsIn() { // explainLogin knows more.
+		return nil, err
+	}
+	if len(advice) == 0 {
+		advice = remedy.New(mayBeStarting(), remedy.Then, "A firewall or a frozen process has the same effect")
+	}
+	return []doctor.Finding{{
+		Severity: doctor.Problem, Check: "endpoints", Found: "no member responds at " + strings.Join(s.Spec.Endpoints, ", "),
+		Remedy: remedy.New(advice, remedy.Then, "On the member's host, ", remedy.Logs(), " shows what it last did",
+			remedy.Then, "To examine the rest of the cluster, run ", remedy.Command("kvctl doctor"), " on another member's host"),
+	}}, nil
+}
+
+func (s *session) pendingRecoveries(ctx context.Context) []doctor.Finding {
 	o := &support.Options{FindKvd: subprocess.FindKvd}
 	if file := s.getenv("KVD_CONFIG_FILE"); file != "" {
 		o.ConfigFiles = []string{file}
 	}
-	return newDiagnosis(support.PendingRecoveries(ctx, o))
+	return support.PendingRecoveries(ctx, o)
 }
 
 // diagnosis is the view of the doctor's findings.
-type diagnosis []doctor.Finding
+type diagnosis []finding
 
-func newDiagnosis(findings []doctor.Finding) diagnosis {
-	for i, f := range findings {
-		findings[i].Remedy = f.PlainRemedy()
+// finding is a finding whose remedy has been rendered.
+type finding struct {
+	doctor.Finding
+	Remedy string `json:"remedy,omitempty"`
+}
+
+func newDiagnosis(findings []doctor.Finding, shell remedy.Shell) (d diagnosis) {
+	for _, f := range findings {
+		d = append(d, finding{f, f.Remedy.Render(shell, "")})
 	}
-	return findings
+	return d
 }
 
 // count returns the number of findings with severity s, excluding consequences. This cannot hide

@@ -72,7 +72,7 @@ func (o *getOptions) request(args []string) (key string, opts []clientv3.OpOptio
 	case len(args) > 2:
 		return "", nil, &cli.Error{
 			Code: cli.ExitBadArgs, Err: fmt.Errorf("get takes a key and an optional range end; unexpected argument %q", args[2]),
-			Hint: "to read several keys, use --prefix, or use one get per key in \"kvctl txn\"",
+			Hint: "to read several keys, use --prefix, or use the txn command with one get per key",
 		}
 	case len(args) == 0:
 		return "", nil, cli.Failf(cli.ExitBadArgs, "get command needs one argument as key and an optional argument as range_end")

@@ -13,6 +13,7 @@ import (
 
 	"kvd/internal/client/apiclient"
 	"kvd/internal/client/keys"
+	"kvd/internal/health/remedy"
 	"kvd/internal/testkit/fakeetcd"
 )
 
@@ -61,22 +62,19 @@ func TestDeniedScanSuggestsAPrefixAtTheSameCluster(t *testing.T) {
 	}
 }
 
-func TestOnlyCommandsForTheClusterGetTheConnectionFlags(t *testing.T) {
-	w := connectionWords{flags: []string{"--endpoints=a:1", "--cacert=ca"}}
-	for message, want := range map[string]string{
-		`so kvctl did not log in; run "sudo kvctl status" or "kvctl options"`: "",
-		`kvctl endpoint hashkv on each member's host, or "kvctl doctor" on b`: "",
-		`kvctl cluster invite, then kvd cluster join TOKEN on the host`:       `kvctl --endpoints=a:1 --cacert=ca cluster invite, then kvd cluster join TOKEN on the host`,
-		`kvctl compaction 7; then kvctl defrag --endpoints=b:1`:               `kvctl --endpoints=a:1 --cacert=ca compaction 7; then kvctl --cacert=ca defrag --endpoints=b:1`,
-		unsavedHint("-k\xff", &keys.UnsavedError{File: "/f", Lease: 10}): `see the changes with "kvctl --endpoints=a:1 --cacert=ca history --diff -- $'-k\xff'", ` +
-			`save with "kvctl --endpoints=a:1 --cacert=ca put --file /f --lease a -- $'-k\xff'", and then delete the file`,
-	} {
-		if want == "" {
-			want = message
-		}
-		if got := w.addTo(message); got != want {
-			t.Errorf("got  %s\nwant %s", got, want)
-		}
+func TestTheCommandsOfAHintGetTheConnectionFlags(t *testing.T) {
+	p := &program{shell: remedy.Shell{ClusterFlags: []string{"--endpoints=a:1"}, CredentialFlags: []string{"--cacert=ca"}}}
+	const want = `see the changes with "kvctl --endpoints=a:1 --cacert=ca history --diff -- $'-k\xff'", ` +
+		`save with "kvctl --endpoints=a:1 --cacert=ca put --file /f --lease a -- $'-k\xff'", and then delete the file`
+	if got := p.unsavedHint("-k\xff", &keys.UnsavedError{File: "/f", Lease: 10}); got != want {
+		t.Errorf("got  %s\nwant %s", got, want)
+	}
+}
+
+func TestAUsersTextIsNotEdited(t *testing.T) {
+	const file = "notes on kvctl import.json"
+	if r := runWith([]string{"TERMINAL=1"}, "", []string{"--endpoints=127.0.0.1:1", "import", file}); !strings.Contains(r.errs, file) {
+		t.Errorf("%+v", r)
 	}
 }
 

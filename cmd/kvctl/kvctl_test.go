@@ -70,7 +70,7 @@ var clientPackages = strings.Fields(`
 	base/roff base/shell base/table base/terminal
 	base/terminal/progress base/textfile base/userpath base/wire client/apiclient client/browse client/certdir client/keys
 	client/loadtest client/mirror client/snapshotfile client/subprocess client/txnsyntax state/kvhash cluster/procedure state/quorum
-	replica/rolling doctor health/notice client/support health/symptom pki/adminclient pki/clientcert pki/parentca storage/vfs
+	replica/rolling doctor health health/remedy client/support pki/adminclient pki/clientcert pki/parentca storage/vfs
 	state/watch/eager transport/httpproxy transport/localhost`)
 
 // TestKvctlDoesNotLinkTheServer follows all imports, so that an allowed package cannot pull in the server.

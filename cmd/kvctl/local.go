@@ -78,6 +78,8 @@ func (s *session) callLocalAPI(method, path string, req, response any) error {
 			Code: cli.ExitBadConnection, Err: fmt.Errorf("contact the local member: %w", err),
 			Hint: "run this command as root on the host of a running member",
 		}
+	case status == http.StatusNotFound && path == "/certificates": // Every member with the built-in CA serves it.
+		return cli.Failf(cli.ExitError, "this cluster does not use the built-in CA, because it was not created with \"kvd cluster create\"")
 	case status == http.StatusNotFound || status == http.StatusMethodNotAllowed:
 		return cli.Fail(cli.ExitError, errNoLocalEndpoint)
 	case status == http.StatusGone:

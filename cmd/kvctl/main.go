@@ -18,7 +18,7 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/base/terminal"
 	"kvd/internal/client/apiclient"
-	"kvd/internal/doctor"
+	"kvd/internal/health/remedy"
 )
 
 // version and commit are set by the linker; see kvd.Release.
@@ -34,7 +34,7 @@ func main() {
 		environ:  os.Environ(),
 		terminal: terminal.IsTerminal(os.Stderr),
 		tty:      "/dev/tty",
-		engine:   doctor.DetectEngine(os.Getenv),
+		shell:    remedy.Shell{Supervisor: remedy.DetectSupervisor(os.Getenv)},
 		grpcLog:  grpclog.SetLoggerV2,
 		member:   apiclient.LocalMember{Endpoint: defaultEndpoint, Dir: "/run/kvd"},
 	}

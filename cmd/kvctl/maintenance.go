@@ -92,7 +92,7 @@ func runCompaction(p *program, cmd *cobra.Command, args []string, physical bool)
 	if len(args) != 1 {
 		return &cli.Error{
 			Code: cli.ExitBadArgs, Err: errors.New("compaction command needs 1 argument"),
-			Hint: "specify the oldest revision to keep; to discard all history, use \"kvctl compaction current\"",
+			Hint: "specify the oldest revision to keep; to discard all history, use " + p.kvctl("compaction current"),
 		}
 	}
 	current := args[0] == "current"
@@ -136,8 +136,8 @@ wait on standard error. It skips a member that has not responded for 20 seconds.
 If you set --command-timeout, kvctl waits until it expires. The member may then still be
 defragmenting, so kvctl skips the remaining endpoints.
 
-With authentication enabled, --cluster needs --user or the certificate of a user with the
-root role. Alternatively, run the command with sudo on each member's host, without --cluster.
+With authentication enabled, --cluster needs the root role. With the built-in CA, it is
+enough to run the command with sudo on a member's host.
 `,
 		GroupID: groupCluster,
 		Run:     p.run(runDefrag),

@@ -13,7 +13,6 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/client/apiclient"
-	"kvd/internal/doctor"
 )
 
 func newMemberCommand(p *program) *cobra.Command {
@@ -136,8 +135,9 @@ func newMoveLeaderCommand(p *program) *cobra.Command {
 		Use:   "move-leader <transferee-member-id>",
 		Short: "Transfers leadership to another member",
 		Long: `Transfers leadership to another member, specified by its hexadecimal ID or its name.
-The current leader must be listed in --endpoints. The command fails immediately if the
-target reports that it cannot write, for example because its disk hangs.
+On a member's host, kvctl finds the current leader. Otherwise, list it in --endpoints. The
+command fails immediately if the target reports that it cannot write, for example because
+its disk hangs.
 `,
 		GroupID: groupCluster,
 		Run:     p.run(runMoveLeader),
@@ -180,30 +180,55 @@ func runMoveLeader(p *program, cmd *cobra.Command, args []string) error {
 			return transferLeadership(s, c, leader, target)
 		}
 	}
-	hint := "the cluster has no leader; run \"kvctl doctor\" to find the cause"
+	if c := s.dialLeader(ctx, anyone, leader); c != nil {
+		defer closeClient(c)
+		return transferLeadership(s, c, leader, target)
+	}
+	hint := "the cluster has no leader; run " + p.kvctl("doctor") + " to find the cause"
 	if leader != 0 {
 		hint = fmt.Sprintf("only the current leader, %x, can transfer leadership; "+
-			"run this command on its host, or add its endpoint to --endpoints (\"kvctl member list\")", leader)
+			"run this command on its host, or add its endpoint to --endpoints (%s)", leader, p.kvctl("member list"))
 	}
 	return &cli.Error{Code: cli.ExitBadArgs, Err: fmt.Errorf("no leader endpoint given at %v", s.Spec.Endpoints), Hint: hint}
+}
+
+// dialLeader connects to the leader if kvctl runs on a member's host, and the leader accepts it. Otherwise it returns nil.
+func (s *session) dialLeader(ctx context.Context, local *clientv3.Client, id uint64) *clientv3.Client {
+	if s.etcdctl || !s.UsesLocalSocket() {
+		return nil
+	}
+	leader, _ := apiclient.FindMember(ctx, local, fmt.Sprintf("%x", id), clientv3.WithSerializable()) // It has no URLs after an error.
+	for _, url := range leader.GetClientURLs() {
+		connector := s.PerEndpoint()(url)
+		if connector.CheckReachable(ctx, url) != nil {
+			continue
+		}
+		c, err := connector.Dial(s.Logger.Named("etcd-client"), url)
+		if err != nil {
+			continue
+		}
+		if _, err := c.Status(ctx, url); err == nil {
+			return c
+		}
+		closeClient(c)
+	}
+	return nil
 }
 
 // transferLeadership asks the leader, to which c is connected, to transfer leadership to target.
 func transferLeadership(s *session, c *clientv3.Client, leader uint64, target *pb.Member) error {
 	var resp *clientv3.MoveLeaderResponse
-	var failure error
-	err := s.DoctorClient().GuardTransfer(context.Background(), target, func() error {
+	cause, err := s.DoctorClient().GuardTransfer(context.Background(), target, func() (err error) {
 		ctx, cancel := s.Context()
 		defer cancel()
-		resp, failure = c.MoveLeader(ctx, target.GetID())
-		return failure
+		resp, err = c.MoveLeader(ctx, target.GetID())
+		return err
 	})
-	if doctor.IsTimeout(failure) { // The error is the same as etcdctl's, so the cause goes into the hint.
-		cause := strings.TrimPrefix(err.Error(), failure.Error()+": ")
-		return &cli.Error{Code: cli.ExitError, Err: failure, Hint: cause + "; run \"kvctl doctor\" for details"}
+	if cause != "" { // The error is the same as etcdctl's, so the cause goes into the hint.
+		return &cli.Error{Code: cli.ExitError, Err: err, Hint: cause + "; run " + s.kvctl("doctor") + " for details"}
 	}
 	if err != nil {
-		return s.clusterError(cli.ExitError, err)
+		return &cli.Error{Code: cli.ExitError, Err: err, Hint: s.maintenanceHint(err)}
 	}
 	return s.print(textView{(*pb.MoveLeaderResponse)(resp), fmt.Sprintf("Leadership transferred from %x to %x", leader, target.GetID())})
 }

@@ -66,7 +66,7 @@ func runMemberAdd(p *program, cmd *cobra.Command, args []string, peerURLs string
 		return added, err
 	})
 	if err == nil && p.globals.format == "simple" {
-		p.printHint(added.hint())
+		p.printHint(added.hint(p))
 	}
 	return err
 }
@@ -161,11 +161,11 @@ func warnOfLastSigner(s *session, id uint64) {
 		return
 	}
 	if slices.ContainsFunc(v.Signers(), func(m *doctor.Member) bool { return m.GetID() != id }) {
-		s.warnf("If an untrusted party could obtain the disk of %s, rotate the CA: kvctl cluster rotate\n", escaped(v.NameOf(id)))
+		s.warnf("If an untrusted party could obtain the disk of %s, rotate the CA with %s\n", escaped(v.NameOf(id)), s.kvctl("cluster rotate"))
 		return
 	}
 	s.warnf("Warning: without %s, no reachable member holds the CA keys, so certificates cannot be renewed and hosts cannot join. "+
-		"Back up <data-dir>/authority on that member, and run \"kvctl doctor\" for the next steps.\n", escaped(v.NameOf(id)))
+		"Back up <data-dir>/authority on that member, and run %s for the next steps.\n", escaped(v.NameOf(id)), s.kvctl("doctor"))
 	if s.terminal {
 		const delay = 2 * time.Second
 		s.warnf("Interrupt the command within %v to keep the member.\n", delay)
@@ -193,7 +193,7 @@ func runMemberChange(
 		} else if err != nil {
 			return &cli.Error{
 				Code: cli.ExitBadArgs, Err: fmt.Errorf("bad member ID arg (%w), expecting ID in Hex%s", err, unknownNameSuffix(err)),
-				Hint: "specify a member ID or name, as shown by \"kvctl member list\"; a learner cannot resolve names",
+				Hint: "specify a member ID or name, as shown by " + p.kvctl("member list") + "; a learner cannot resolve names",
 			}
 		}
 		if cmd.Name() == "remove" {
@@ -241,10 +241,10 @@ func (v memberAdded) simple(out *outputBuffer) {
 	out.linef("ETCD_INITIAL_CLUSTER_STATE=%q", "existing")
 }
 
-func (v memberAdded) hint() string {
+func (v memberAdded) hint(p *program) string {
 	h := "start the new member with these settings before you make any other change (for kvd, replace the prefix ETCD_ with KVD_)"
 	if v.GetMember().GetIsLearner() {
-		h += fmt.Sprintf("; after it has caught up, promote it with \"kvctl member promote %x\"", v.GetMember().GetID())
+		h += "; after it has caught up, promote it with " + p.kvctl(fmt.Sprintf("member promote %x", v.GetMember().GetID()))
 	}
 	return h
 }

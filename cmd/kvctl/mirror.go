@@ -21,6 +21,7 @@ import (
 	"kvd/internal/base/clock"
 	"kvd/internal/base/terminal/progress"
 	"kvd/internal/client/mirror"
+	"kvd/internal/health/remedy"
 )
 
 const mirrorReportInterval = 30 * time.Second
@@ -91,7 +92,7 @@ func (s *session) newDestination(endpoints []string, user *clientv3.AuthConfig, 
 	spec.Endpoints = endpoints
 	spec.Secure = &clientv3.SecureConfig{Cert: o.cert, Key: o.key, Cacert: o.cacert, InsecureTransport: o.insecureTransport}
 	spec.Auth = user
-	s.connection = connectionWords{} // From here on, a hint may concern either cluster.
+	s.shell = remedy.Shell{} // From here on, a hint may concern either cluster.
 	destination := newSession(s.program)
 	destination.Spec = spec
 	destination.Logger = s.Logger

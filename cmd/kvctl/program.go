@@ -15,6 +15,7 @@ import (
 	"kvd/internal/client/apiclient"
 	"kvd/internal/client/subprocess"
 	"kvd/internal/doctor"
+	"kvd/internal/health/remedy"
 )
 
 // program holds the standard streams, environment and global flags of one kvctl invocation. It must
@@ -28,11 +29,10 @@ type program struct {
 	terminal bool // errs is a terminal, so print hints instead of JSON log lines
 	grpcLog  func(grpclog.LoggerV2)
 	member   apiclient.LocalMember
-	engine   doctor.Engine // of the member that advice is about
-	tty      string        // the path of the controlling terminal
+	shell    remedy.Shell // for the commands that messages suggest
+	tty      string       // the path of the controlling terminal
 
-	data       *dataInput      // nil unless the command reads data from in
-	connection connectionWords // for the commands that messages suggest
+	data *dataInput // nil unless the command reads data from in
 
 	progress func(step string, done, total int64) // draws on the terminal; nil if there is none
 
@@ -90,13 +90,15 @@ func (p *program) report(err error) int {
 	if errors.Is(err, context.Canceled) { // only a signal cancels a command
 		e = &cli.Error{Code: cli.ExitInterrupted, Err: errors.New("interrupted")}
 	}
-	if expiry := p.silencedWarning.CertificateExpiry(); expiry != "" && !p.terminal && !strings.Contains(e.Error(), "x509: ") {
+	if expiry := p.silencedWarning.CertificateExpiry(); expiry != "" && !p.terminal && !doctor.Unverified.In(e.Error()) {
 		p.warnf("Warning: a server's %s\n", expiry) // On a terminal, the hint names it.
 	}
-	if e.Err != nil {
-		p.warnf("Error: %s\n", p.engine.Adapt(e.Err.Error()))
+	if advised, ok := errors.AsType[*remedy.Error](e.Err); ok {
+		p.warnf("Error: %s; %s\n", e.Err, p.say(advised.Remedy))
+	} else if e.Err != nil {
+		p.warnf("Error: %s\n", e.Err)
 	}
-	p.printHint(p.engine.Adapt(e.Hint))
+	p.printHint(e.Hint)
 	return e.Code
 }
 
@@ -123,7 +125,7 @@ type command func(p *program, cmd *cobra.Command, args []string) error
 func (p *program) run(c command) func(*cobra.Command, []string) {
 	return func(cmd *cobra.Command, args []string) {
 		if p.terminal {
-			p.connection = connectionWordsOf(cmd.InheritedFlags(), p.getenv)
+			p.noteConnection(cmd.InheritedFlags())
 		}
 		p.isJSON = !p.etcdctl && p.requestedFormat(cmd) == "json"
 		p.outcome = c(p, cmd, args)

@@ -73,7 +73,7 @@ func runRoleLimit(p *program, cmd *cobra.Command, args []string, prefix string) 
 			return roleView{}, err
 		}
 		if status, err := c.AuthStatus(ctx); err == nil && !status.Enabled {
-			p.warnf("Limits are enforced only while authentication is enabled (\"kvctl auth enable\").\n")
+			p.warnf("Limits are enforced only while authentication is enabled (%s).\n", p.kvctl("auth enable"))
 		} else if _, err := apiclient.FetchUsage(ctx, c); errors.Is(err, apiclient.ErrNoUsage) {
 			p.warnf("The member that responded runs etcd. It stores limits but does not enforce them.\n")
 		}

@@ -14,6 +14,7 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/base/shell"
 	"kvd/internal/base/terminal"
+	"kvd/internal/health/remedy"
 	"kvd/internal/pki/adminclient"
 )
 
@@ -158,10 +159,10 @@ func finishRotation(ctx context.Context, s *session, yes bool) error {
 func rotationError(ctx context.Context, err error) error {
 	switch {
 	case errors.Is(err, adminclient.ErrInterrupted):
-		return cli.Failf(cli.ExitInterrupted,
-			`interrupted; the rotation continues in the background, and "kvctl cluster rotate --status" shows its progress`)
+		return cli.Fail(cli.ExitInterrupted, remedy.Attach(errors.New("interrupted"),
+			"the rotation continues in the background, and ", remedy.Kvctl("cluster rotate --status"), " shows its progress"))
 	case ctx.Err() != nil:
-		return cli.Failf(cli.ExitInterrupted, `interrupted; "kvctl cluster rotate --status" shows the state`)
+		return cli.Fail(cli.ExitInterrupted, remedy.Attach(errors.New("interrupted"), remedy.Kvctl("cluster rotate --status"), " shows the state"))
 	}
 	return err
 }

@@ -23,6 +23,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/client/apiclient"
+	"kvd/internal/health/remedy"
 )
 
 // session combines a program with the connector for one cluster, and adds exit codes and hints to
@@ -102,7 +103,7 @@ func (p *program) prepare(cmd *cobra.Command, views ...view) (*session, error) {
 	_, namesSocket := s.GivenSocket()
 	p.mayNameOtherCluster = !namesSocket && slices.ContainsFunc([]string{contextFlag, "endpoints", "discovery-srv"}, inherited.Changed)
 	if p.mayNameOtherCluster {
-		p.engine = "" // Those members need not run in containers.
+		p.shell.Supervisor = remedy.Systemd // Those members need not run in containers.
 	}
 	p.hasExpiredCertificate = p.checkOwnCertificate(time.Now())
 	return s, nil

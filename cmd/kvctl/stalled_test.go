@@ -14,7 +14,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 	"kvd/internal/testkit"
 	"kvd/internal/testkit/fakeetcd"
 )
@@ -23,8 +23,8 @@ import (
 type hungDisk struct{ fake }
 
 func (*hungDisk) Status(context.Context, *pb.StatusRequest) (*pb.StatusResponse, error) {
-	hung := symptom.Symptom{Kind: symptom.DatabaseHung, Text: "a write hangs"}
-	return &pb.StatusResponse{Leader: 1, Errors: []string{hung.StatusError()}}, nil
+	hung := health.Problem{Code: health.DatabaseHung, Text: "a write hangs"}
+	return &pb.StatusResponse{Leader: 1, Errors: health.Report{Problems: health.Problems{hung}}.StatusErrors(false, false)}, nil
 }
 
 func TestLongRequestsReportAHungDiskAndSucceedWhenItRecovers(t *testing.T) {

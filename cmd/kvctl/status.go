@@ -15,6 +15,7 @@ import (
 	"kvd/internal/base/clock"
 	"kvd/internal/base/terminal"
 	"kvd/internal/doctor"
+	"kvd/internal/health/remedy"
 )
 
 const (
@@ -43,7 +44,8 @@ running, for example because other members are connected to it.
 LAG is the number of Raft log entries that the member has not yet applied. Some columns
 are omitted on a narrow terminal; use -w table to see all of them.
 
-To diagnose a problem shown here, run "kvctl doctor".`,
+The exit code is 1 unless the cluster has shown that it has quorum. A degraded cluster exits
+with 0. To diagnose a problem shown here, run "kvctl doctor".`,
 		Example: "  kvctl status --watch",
 		GroupID: groupCluster,
 		Run: p.runInSession(func(s *session, _ *cobra.Command) error {
@@ -67,7 +69,10 @@ func runStatus(s *session, watch bool, interval time.Duration) error {
 		if err != nil {
 			return err
 		}
-		return s.print(clusterView{v})
+		if err := s.print(clusterView{v}); err != nil || v.HasQuorum() {
+			return err
+		}
+		return &cli.Error{Code: cli.ExitError}
 	}
 	onScreen := terminal.IsTerminal(s.out) && s.globals.format != "json"
 	if onScreen {
@@ -120,13 +125,17 @@ func (s *session) survey(ctx context.Context, client *doctor.Client) (*doctor.Cl
 	case errors.As(err, &dialErr):
 		return nil, s.explainLogin(ctx, dialErr)
 	case errors.Is(err, context.DeadlineExceeded) && !s.UsesLocalSocket() && s.AnyMayListen(ctx):
-		return nil, s.clusterError(cli.ExitError, fmt.Errorf("%w: one possible cause is a starting member, "+
-			"which is silent until it has caught up; "+
-			"on its host, \"sudo kvctl doctor\" without --endpoints shows what it is waiting for", err))
+		return nil, s.clusterError(cli.ExitError, fmt.Errorf("%w: %s", err, s.say(mayBeStarting())))
 	case err != nil:
 		return nil, s.clusterError(cli.ExitError, err)
 	}
 	return v, nil
+}
+
+// mayBeStarting explains an endpoint that neither responds nor refuses the connection.
+func mayBeStarting() remedy.Remedy {
+	return remedy.New("one possible cause is a starting member, which is silent until it has caught up; on its host, ",
+		remedy.Sudo("kvctl doctor"), " without --endpoints shows what it is waiting for")
 }
 
 // explainLogin adds the likely cause to the error if a login timed out or found no leader.
@@ -142,6 +151,6 @@ func (s *session) explainLogin(ctx context.Context, failed *cli.Error) error {
 		return failed
 	}
 	err := fmt.Errorf("%w: logging in needs a quorum and an endpoint that can write, which a starting member cannot; to avoid the login, "+
-		"run \"sudo kvctl status\" on a member's host without --user and --endpoints, which uses the local socket", failed.Err)
+		"run %s on a member's host without --user and --endpoints, which uses the local socket", failed.Err, s.say(remedy.Sudo("kvctl status")))
 	return &cli.Error{Code: failed.Code, Hint: failed.Hint, Err: err}
 }

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
 	"slices"
@@ -11,12 +12,13 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/doctor"
+	"kvd/internal/testkit"
 )
 
 func TestFindingsFitIntoTheTerminal(t *testing.T) {
 	for _, width := range []int{40, 80, 200} {
 		g := &outputBuffer{width: width}
-		diagnosis{{Severity: doctor.Problem, Check: "space", Found: strings.Repeat("seen ", 50), Remedy: strings.Repeat("do this ", 50)}}.simple(g)
+		diagnosis{{doctor.Finding{Severity: doctor.Problem, Check: "space", Found: strings.Repeat("seen ", 50)}, strings.Repeat("do this ", 50)}}.simple(g)
 		if widest(g.String()) > width {
 			t.Errorf("%d columns have\n%s", width, g)
 		}
@@ -67,9 +69,9 @@ func TestStatusShowsADisabledQuotaAsNone(t *testing.T) {
 }
 
 func TestConsequencesAreFoldedIntoOneLine(t *testing.T) {
-	d := diagnosis{{Severity: doctor.Problem, Check: "disks", Found: "hung", Remedy: "fix it"}}
+	d := diagnosis{{doctor.Finding{Severity: doctor.Problem, Check: "disks", Found: "hung"}, "fix it"}}
 	for _, found := range []string{"a", "b", "c", "d", "e"} {
-		d = append(d, doctor.Finding{Severity: doctor.Problem, Check: "quorum", Found: found, Remedy: "hidden", CausedBy: "disks"})
+		d = append(d, finding{doctor.Finding{Severity: doctor.Problem, Check: "quorum", Found: found, CausedBy: "disks"}, "hidden"})
 	}
 	g := &outputBuffer{}
 	d.simple(g)
@@ -88,5 +90,13 @@ func TestStatusShowsAnUnreportedQuotaAsUnknown(t *testing.T) {
 	header, rows := v.table()
 	if got := rows[0][slices.Index(header, "QUOTA")]; got != "?" {
 		t.Errorf("the quota is shown as %s", got)
+	}
+}
+
+func TestStatusListsOnlyRealAlarms(t *testing.T) {
+	for want, err := range map[string]error{`"alarms":[],"members"`: nil, `"alarms":["unknown"],"alarms_error":"denied"`: errors.New("denied")} {
+		v := threeHosts()
+		v.AlarmsErr = err
+		testkit.Contains(t, string(testkit.Value(json.Marshal(v.json(false)))(t)), want, `"verdict":"degraded"`)
 	}
 }

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strconv"
@@ -12,7 +13,7 @@ import (
 
 	"kvd/internal/base/table"
 	"kvd/internal/doctor"
-	"kvd/internal/health/notice"
+	"kvd/internal/health"
 )
 
 // clusterView is the view of "status".
@@ -31,9 +32,13 @@ func (v clusterView) simple(out *outputBuffer) {
 		facts = append(facts, "authentication off")
 	}
 	out.line(strings.Join(append(facts, v.At.Format(time.TimeOnly)), "  "))
-	out.wrapped("alarms: ", strings.Join(v.alarmWords(), ", "))
+	alarms := cmp.Or(strings.Join(v.alarmWords(), ", "), "none")
+	if v.AlarmsErr != nil {
+		alarms = "unknown (" + doctor.Reason(v.AlarmsErr) + ")"
+	}
+	out.wrapped("alarms: ", alarms)
 	for _, m := range v.Members {
-		for _, s := range m.Symptoms() {
+		for _, s := range m.Problems() {
 			out.wrapped("impaired: ", m.Label()+": "+s.Text)
 		}
 		for _, n := range m.Notices() {
@@ -41,7 +46,7 @@ func (v clusterView) simple(out *outputBuffer) {
 		}
 	}
 	for _, b := range v.Backups() {
-		_, state := b.Describe(v.At)
+		_, state := doctor.DescribeBackup(b, v.At)
 		out.wrapped("backup: ", state)
 	}
 	for _, o := range v.Outsiders {
@@ -115,15 +120,9 @@ func widest(text string) (columns int) {
 // alarmWords describes each alarm and the member that raised it. The texts also appear in the JSON
 // output.
 func (v clusterView) alarmWords() []string {
-	if v.AlarmsErr != nil {
-		return []string{"unknown (" + doctor.Reason(v.AlarmsErr) + ")"}
-	}
-	var words []string
+	words := []string{}
 	for _, alarm := range v.Alarms {
 		words = append(words, fmt.Sprintf("%s of %s", alarm.GetAlarm(), v.NameOf(alarm.GetMemberID())))
-	}
-	if len(words) == 0 {
-		return []string{"none"}
 	}
 	slices.Sort(words)
 	return words
@@ -146,8 +145,8 @@ func (v clusterView) cells() [][]string {
 			if n, known := v.Lag(m); known {
 				lag = strconv.FormatUint(n, 10)
 			}
-			quota := "?" // etcd 3.5 does not report it
-			switch limit := s.GetDbSizeQuota(); {
+			quota := "?"
+			switch limit := m.Quota(); {
 			case limit < 0:
 				quota = "none"
 			case limit > 0:
@@ -167,13 +166,22 @@ func (v clusterView) cells() [][]string {
 	return cells
 }
 
-// json defines the JSON output. Its field names follow the style of the etcd API.
-func (v clusterView) json(bool) any {
-	type symptom struct {
-		Kind string `json:"kind"`
-		Text string `json:"text"`
+// These types define the JSON output. Their field names follow the style of the etcd API.
+type (
+	statusOutput struct {
+		ClusterID   string            `json:"cluster_id"`
+		Verdict     doctor.Verdict    `json:"verdict"`
+		Health      string            `json:"health"`
+		Quorum      bool              `json:"quorum"`
+		Revision    int64             `json:"revision"`
+		Alarms      []string          `json:"alarms"`
+		AlarmsError string            `json:"alarms_error,omitempty"`
+		Backups     []health.Backup   `json:"backups,omitempty"`
+		Members     []memberStatus    `json:"members"`
+		Outsiders   []doctor.Outsider `json:"outsiders,omitempty"`
+		Tolerated   int               `json:"failures_tolerated"`
 	}
-	type member struct {
+	memberStatus struct {
 		Name        string          `json:"name"`
 		ID          string          `json:"id"`
 		Role        string          `json:"role"`
@@ -191,29 +199,36 @@ func (v clusterView) json(bool) any {
 		Signs       bool            `json:"signs,omitempty"`
 		CanWrite    bool            `json:"can_write"`
 		Symptoms    []symptom       `json:"symptoms,omitempty"`
-		Notices     []notice.Notice `json:"notices,omitempty"`
+		Notices     []health.Notice `json:"notices,omitempty"`
 	}
-	whole := struct {
-		ClusterID string            `json:"cluster_id"`
-		Health    string            `json:"health"`
-		Revision  int64             `json:"revision"`
-		Alarms    []string          `json:"alarms"`
-		Backups   []doctor.Backup   `json:"backups,omitempty"`
-		Members   []member          `json:"members"`
-		Outsiders []doctor.Outsider `json:"outsiders,omitempty"`
-		Tolerated int               `json:"failures_tolerated"`
-	}{fmt.Sprintf("%x", v.ID), v.Health(), v.Revision(), v.alarmWords(), v.Backups(), nil, v.Outsiders, v.FailuresTolerated()}
+	symptom struct {
+		Kind health.Code `json:"kind"`
+		Text string      `json:"text"`
+		Args health.Args `json:"args,omitempty"`
+	}
+)
+
+func (v clusterView) json(bool) any {
+	whole := statusOutput{
+		ClusterID: fmt.Sprintf("%x", v.ID), Health: v.Health(), Quorum: v.HasQuorum(), Revision: v.Revision(), Alarms: v.alarmWords(),
+		Backups: v.Backups(), Outsiders: v.Outsiders, Tolerated: v.FailuresTolerated(),
+	}
+	whole.Verdict, _ = v.Judge()
+	if v.AlarmsErr != nil {
+		whole.Alarms = []string{"unknown"} // An empty list would pass for a healthy cluster.
+		whole.AlarmsError = doctor.Reason(v.AlarmsErr)
+	}
 	for _, m := range v.Members {
 		s := m.Status
-		one := member{
+		one := memberStatus{
 			Name: m.GetName(), ID: fmt.Sprintf("%x", m.GetID()), Role: m.Role(), Endpoint: m.Endpoint,
 			Version: s.GetVersion(), Program: m.Product(), RaftTerm: s.GetRaftTerm(),
-			DBSize: s.GetDbSize(), DBSizeInUse: s.GetDbSizeInUse(), DBSizeQuota: s.GetDbSizeQuota(),
+			DBSize: s.GetDbSize(), DBSizeInUse: s.GetDbSizeInUse(), DBSizeQuota: m.Quota(),
 			CertEnds: m.ClientCertificate.NotAfter, PeerEnds: m.PeerCertificate.NotAfter, Signs: m.IsSigner(), CanWrite: m.CanWrite(),
 			Notices: m.Notices(),
 		}
-		for _, s := range m.Symptoms() {
-			one.Symptoms = append(one.Symptoms, symptom{string(s.Kind), s.Text})
+		for _, s := range m.Problems() {
+			one.Symptoms = append(one.Symptoms, symptom{s.Code, s.Text, s.Args})
 		}
 		if n, known := v.Lag(m); known {
 			one.Lag = &n

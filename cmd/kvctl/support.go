@@ -22,6 +22,7 @@ import (
 	"kvd/internal/client/subprocess"
 	"kvd/internal/client/support"
 	"kvd/internal/doctor"
+	"kvd/internal/health/remedy"
 )
 
 // supportOptions holds the flags of "support".
@@ -140,7 +141,8 @@ func surveyForSupport(ctx context.Context, s *session) (survey support.Survey, e
 	}
 	var status, findings outputBuffer
 	clusterView{v}.simple(&status)
-	newDiagnosis(doctor.Examine(ctx, client, v, doctor.Options{CertificateFile: s.globals.cert})).simple(&findings)
+	newDiagnosis(doctor.Examine(ctx, client, v, doctor.Options{CertificateFile: s.globals.cert}),
+		remedy.Shell{Supervisor: s.shell.Supervisor}).simple(&findings)
 	survey.Status, survey.Doctor = status.Bytes(), findings.Bytes()
 	return survey, nil
 }

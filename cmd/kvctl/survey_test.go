@@ -2,7 +2,9 @@ package main
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
+	"fmt"
 	"os"
 	"os/exec"
 	"slices"
@@ -31,7 +33,7 @@ func TestHungMemberDoesNotHideTheOthers(t *testing.T) {
 	// The responsive member may need longer. The silent one always uses the whole limit.
 	for _, limit := range retryTimeouts {
 		r = runInProcess(t, exchange{}, []string{"status", "--endpoints", a.addr, "--command-timeout", limit})
-		if r.code == 0 && strings.Contains(r.out, "n1 ") && strings.Contains(r.out, "no response") && strings.Contains(r.out, "up to date, file:///b") {
+		if strings.Contains(r.out, "n1 ") && strings.Contains(r.out, "no response") && strings.Contains(r.out, "up to date, file:///b") {
 			return
 		}
 	}
@@ -52,6 +54,28 @@ func TestASilentPortIsExplainedAsAPossiblyStartingMember(t *testing.T) {
 		}
 		testkit.Contains(t, r.out+r.errs, "a starting member")
 	}
+}
+
+func TestStatusFailsWithoutQuorum(t *testing.T) {
+	t.Parallel()
+	a, _ := newFakes(t) // One of its two voters has never started.
+	a.rejects = rpctypes.ErrGRPCNoLeader
+	r := runWith(nil, "", []string{"status", "-w", "json", "--endpoints", a.addr})
+	if r.code != cli.ExitError || !json.Valid([]byte(r.out)) || !strings.Contains(r.out, `"quorum":false`) {
+		t.Errorf("%+v", r)
+	}
+}
+
+func TestDoctorReportsAMemberThatIsDownAsAFinding(t *testing.T) {
+	t.Parallel()
+	testkit.Retry(t, "the connection is refused before the timeout", func(context.Context) error {
+		r := runWith(nil, "", []string{"doctor", "-w", "json", "--endpoints=127.0.0.1:1", "--command-timeout=300ms"})
+		var d diagnosis
+		if json.Unmarshal([]byte(r.out), &d) != nil || r.code != cli.ExitError || !strings.Contains(d[0].Remedy, "systemctl status kvd") {
+			return fmt.Errorf("%+v", r)
+		}
+		return nil
+	})
 }
 
 // Members that had not responded yet would be reported as down.
@@ -152,7 +176,7 @@ func TestSurveyStartsFromTheEndpointThatAcceptsTheLogin(t *testing.T) {
 	var r result
 	for _, limit := range retryTimeouts {
 		r = runWith(nil, "", []string{"status", "--user=root:pw", "--dial-timeout", limit, "--endpoints", endpoints})
-		if r.code == 0 && strings.Contains(r.out, "leader") {
+		if strings.Contains(r.out, "leader") {
 			return
 		}
 	}
@@ -182,7 +206,7 @@ func TestStatusShowsALearnerThatRejectsTheLogin(t *testing.T) {
 		}
 		startTokenMembers(t, voter, learner)
 		r := runWith(nil, "", []string{"status", "--user=root:pw", "--endpoints", voter.addr})
-		if r.code != 0 || !strings.Contains(r.out, " learner ") || strings.Contains(r.out, "not supported") {
+		if !strings.Contains(r.out, " learner ") || strings.Contains(r.out, "not supported") {
 			t.Errorf("authentication off: %v: %+v", authOff, r)
 		}
 	}

@@ -21,7 +21,7 @@ const allowedControls = "\n\t"
 func (p *program) warnf(format string, args ...any) {
 	text := fmt.Sprintf(format, args...)
 	if p.terminal {
-		text = terminal.EscapeControls(p.connection.addTo(text), allowedControls)
+		text = terminal.EscapeControls(text, allowedControls)
 	}
 	fmt.Fprint(p.errs, text)
 }

@@ -36,7 +36,7 @@ A backup does not have the remaining TTLs, so with --backup, each lease has its 
 	from.bind(cmd)
 	revision := cmd.Flags().Int64("rev", 0, "revision to read at (0 for the current revision)")
 	return p.keyCommand(cmd, 1, func(args []string) error {
-		return p.readKeys(cmd, &from, "kvctl export PREFIX", func(ctx context.Context, c keys.Cluster) error {
+		return p.readKeys(cmd, &from, "export PREFIX", func(ctx context.Context, c keys.Cluster) error {
 			if terminal.IsTerminal(p.out) {
 				c.Progress = nil
 			}
@@ -215,7 +215,7 @@ If the value was JSON and no longer is, kvctl saves it and prints a warning.`,
 			// The runtime directory is in memory, and only its user can read it.
 			saved, err := c.Edit(ctx, args[0], cmp.Or(p.getenv("TMPDIR"), p.getenv("XDG_RUNTIME_DIR")), p.runEditor)
 			if unsaved, ok := errors.AsType[*keys.UnsavedError](err); ok {
-				return &cli.Error{Code: cli.ExitError, Err: err, Hint: unsavedHint(args[0], unsaved)}
+				return &cli.Error{Code: cli.ExitError, Err: err, Hint: p.unsavedHint(args[0], unsaved)}
 			}
 			if err != nil {
 				return err
@@ -236,8 +236,8 @@ type editOutput struct {
 }
 
 // unsavedHint returns the commands that show the conflicting change, and that save the edit anyway.
-func unsavedHint(key string, unsaved *keys.UnsavedError) string {
-	put := []string{"kvctl", "put", "--file", unsaved.File}
+func (p *program) unsavedHint(key string, unsaved *keys.UnsavedError) string {
+	put := []string{"put", "--file", unsaved.File}
 	if unsaved.Lease != 0 {
 		put = append(put, "--lease", fmt.Sprintf("%x", unsaved.Lease))
 	}
@@ -245,8 +245,8 @@ func unsavedHint(key string, unsaved *keys.UnsavedError) string {
 	if strings.HasPrefix(key, "-") {
 		last = []string{"--", key}
 	}
-	return fmt.Sprintf(`see the changes with "kvctl history --diff %s", save with "%s %[1]s", and then delete the file`,
-		shell.Quote(last...), shell.Quote(put...))
+	return "see the changes with " + p.kvctl("history --diff "+shell.Quote(last...)) +
+		", save with " + p.kvctl(shell.Quote(append(put, last...)...)) + ", and then delete the file"
 }
 
 // runEditor opens a file in the user's editor.

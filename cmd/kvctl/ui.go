@@ -14,6 +14,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/client/apiclient"
+	"kvd/internal/health/remedy"
 )
 
 func newUICommand(p *program) *cobra.Command {
@@ -46,7 +47,7 @@ func runUI(p *program, cmd *cobra.Command, _ []string) error {
 		return &cli.Error{
 			Code: cli.ExitBadArgs,
 			Err:  errors.New("web UI links are available only through a member's local socket, and --endpoints does not specify one"),
-			Hint: "run \"sudo kvctl ui\" on the member's host",
+			Hint: s.say("run ", remedy.Sudo("kvctl ui"), " on the member's host"),
 		}
 	}
 	example := "kvctl ui --endpoints unix:///PATH"
@@ -79,13 +80,13 @@ func (s *session) requestLink(example string) (link uiLink, err error) {
 	case errors.Is(err, fs.ErrPermission):
 		return link, &cli.Error{
 			Code: cli.ExitBadConnection, Err: fmt.Errorf("permission denied for the local socket %s", s.Socket()),
-			Hint: "sudo kvctl ui",
+			Hint: remedy.New(remedy.Sudo("kvctl ui")).Render(s.shell, ""),
 		}
 	case err != nil:
 		return link, &cli.Error{
 			Code: cli.ExitBadConnection, Err: fmt.Errorf("no member responds at %s", s.Socket()),
 			Hint: "run this command on a member's host, where it prints an SSH tunnel for your browser; " +
-				"if this is one, check \"systemctl status kvd\", or specify the member's local socket: " + example,
+				"if this is one, check " + s.say(remedy.State()) + ", or specify the member's local socket: " + example,
 		}
 	case status == http.StatusOK:
 		return link, json.Unmarshal(body, &link)
@@ -94,7 +95,7 @@ func (s *session) requestLink(example string) (link uiLink, err error) {
 	if json.Unmarshal(body, &rejection) != nil {
 		rejection.Problem = fmt.Sprintf("the server at %s has no web UI; it may be a proxy or a client listener", s.Socket())
 	}
-	return link, &cli.Error{Code: cli.ExitError, Err: errors.New(rejection.Problem), Hint: cmp.Or(rejection.Command, "kvctl status")}
+	return link, &cli.Error{Code: cli.ExitError, Err: errors.New(rejection.Problem), Hint: cmp.Or(rejection.Command, s.kvctl("status"))}
 }
 
 // uiLink is a single-use sign-in link to a member's web UI.

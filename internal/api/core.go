@@ -139,8 +139,6 @@ func (c *core) corrupt(v *state.View) bool {
 type Autopilot interface {
 	// IsSpare reports whether this member is a spare.
 	IsSpare() bool
-	// IsUndersized reports whether this member is a learner whose quotas are too small for the data.
-	IsUndersized() bool
 	// CheckLearner returns an error unless a learner confirms that it could serve as a voter now.
 	CheckLearner(ctx context.Context, id member.ID) error
 	// Spares returns the number of learners that do not count toward max-learners once the given member
@@ -155,7 +153,6 @@ type Autopilot interface {
 type noAutopilot struct{}
 
 func (noAutopilot) IsSpare() bool                                   { return false }
-func (noAutopilot) IsUndersized() bool                              { return false }
 func (noAutopilot) CheckLearner(context.Context, member.ID) error   { return nil }
 func (noAutopilot) Spares(context.Context, member.ID) (int, string) { return 0, "" }
 func (noAutopilot) AnnouncePin(context.Context, member.ID)          {}

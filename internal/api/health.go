@@ -5,11 +5,11 @@ import (
 	"sync"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/health"
+	grpchealth "google.golang.org/grpc/health"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 	"kvd/internal/transport/rpc"
 )
 
@@ -17,7 +17,7 @@ import (
 // up, while it has a symptom that fails readiness, and during defragmentation if
 // Options.NotServingOnDefrag is set.
 type healthService struct {
-	*health.Server
+	*grpchealth.Server
 
 	mu               sync.Mutex
 	starting         bool
@@ -32,10 +32,10 @@ func (h *healthService) setStarting(starting bool) {
 	h.publishLocked()
 }
 
-func (h *healthService) observe(symptoms symptom.List) {
+func (h *healthService) observe(symptoms health.Problems) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	_, h.unready = symptoms.Find(symptom.Kind.FailsReadiness)
+	_, h.unready = symptoms.Find(health.Code.FailsReadiness)
 	h.publishLocked()
 }
 
@@ -55,7 +55,7 @@ func (h *healthService) publishLocked() {
 }
 
 // registerHealth registers gRPC's health service, subject to the same checks as the other services.
-func registerHealth(d *dispatcher, h *health.Server) {
+func registerHealth(d *dispatcher, h *grpchealth.Server) {
 	check := func(ctx context.Context, r *healthpb.HealthCheckRequest, _ []byte) (any, error) {
 		return h.Check(ctx, r)
 	}
@@ -65,7 +65,7 @@ func registerHealth(d *dispatcher, h *health.Server) {
 	stream(d, rpc.HealthWatch, func(c *streamCall) error { return watchHealth(c, h) })
 }
 
-func watchHealth(c *streamCall, h *health.Server) error {
+func watchHealth(c *streamCall, h *grpchealth.Server) error {
 	in, err := c.receive()
 	if err != nil {
 		return err

@@ -8,11 +8,11 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/grpc/health"
+	grpchealth "google.golang.org/grpc/health"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
 
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 	"kvd/internal/replica"
 	"kvd/internal/testkit"
 )
@@ -45,18 +45,24 @@ func TestStatusAndTheHealthServiceFollowTheCondition(t *testing.T) {
 		testkit.Eventually(t, c.serving.String(), func() bool {
 			return testkit.Value(healthpb.NewHealthClient(conn).Check(t.Context(), &healthpb.HealthCheckRequest{}))(t).Status == c.serving
 		})
-		for key, want := range map[string]string{"other": c.plain, symptom.WarningsKey: c.withWarnings} {
+		for key, want := range map[string]string{"other": c.plain, health.WarningsKey: c.withWarnings} {
 			ctx := metadata.AppendToOutgoingContext(t.Context(), key, "true")
 			s := testkit.Value(pb.NewMaintenanceClient(conn).Status(ctx, &pb.StatusRequest{}))(t)
 			if got := strings.Join(s.Errors, "|"); got != want {
 				t.Errorf("with the key %s the errors are %q, want %q", key, got, want)
 			}
 		}
+		request := &pb.StatusRequest{}
+		request.ProtoReflect().SetUnknown(health.Request())
+		s := testkit.Value(pb.NewMaintenanceClient(conn).Status(t.Context(), request))(t)
+		if got := health.Decode(s.ProtoReflect().GetUnknown(), nil).Problems; len(got) != 1 || len(got[0].Args) != 1 {
+			t.Errorf("the report has the problems %+v", got)
+		}
 	}
 }
 
 func TestSymptomsAndDefragmentationDoNotClearEachOther(t *testing.T) {
-	h := &healthService{Server: health.NewServer()}
+	h := &healthService{Server: grpchealth.NewServer()}
 	expectNotServing := func() {
 		t.Helper()
 		if r := testkit.Value(h.Check(t.Context(), &healthpb.HealthCheckRequest{}))(t); r.Status != healthpb.HealthCheckResponse_NOT_SERVING {
@@ -66,7 +72,7 @@ func TestSymptomsAndDefragmentationDoNotClearEachOther(t *testing.T) {
 	h.addDefragmentations(1)
 	h.observe(nil)
 	expectNotServing()
-	h.observe(symptom.List{{Kind: symptom.WALHung}})
+	h.observe(health.Problems{{Code: health.WALHung}})
 	h.addDefragmentations(-1)
 	expectNotServing()
 }

@@ -17,8 +17,7 @@ import (
 
 	"kvd/internal/base/clock"
 	"kvd/internal/base/etcdversion"
-	"kvd/internal/health/notice"
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 	"kvd/internal/state"
 	"kvd/internal/state/member"
 	"kvd/internal/transport/rpc"
@@ -30,8 +29,8 @@ type maintenance struct {
 	commands         *proposer
 	health           *healthService
 	autopilot        Autopilot
-	notices          *notice.Board
-	warnings         func() symptom.List                                                // see Dependencies.Warnings
+	notices          *health.Board
+	warnings         func() health.Problems                                             // see Dependencies.Warnings
 	checkDiskSpace   func(bytes int64) error                                            // see Dependencies.CheckDiskSpace
 	raiseHeldVersion func(ctx context.Context, dryRun bool) (etcdversion.Change, error) // see Dependencies.RaiseVersion
 	restoreVersion   func(context.Context) error                                        // see Dependencies.RestoreVersion
@@ -53,7 +52,7 @@ func (m *maintenance) alarm(ctx context.Context, r *pb.AlarmRequest, _ []byte) (
 	return m.commands.propose(ctx, &state.Request{Alarm: r}, nil)
 }
 
-func (m *maintenance) status(ctx context.Context, _ *pb.StatusRequest, _ []byte) (any, error) {
+func (m *maintenance) status(ctx context.Context, _ *pb.StatusRequest, encoded []byte) (any, error) {
 	raft := m.member.Status()
 	v := m.member.View()
 	job := v.Members.Downgrade()
@@ -81,27 +80,19 @@ func (m *maintenance) status(ctx context.Context, _ *pb.StatusRequest, _ []byte)
 	for _, alarm := range v.Alarms {
 		reply.Errors = append(reply.Errors, (&pb.AlarmMember{MemberID: uint64(alarm.Member), Alarm: alarm.Type}).String())
 	}
-	symptoms := raft.Condition.Symptoms()
+	report := health.Report{
+		Problems: raft.Condition.Problems(), Notices: m.notices.Current(), Spare: m.autopilot.IsSpare(), Errors: reply.Errors,
+	}
 	if m.warnings != nil {
-		symptoms = append(symptoms, m.warnings()...)
+		report.Problems = health.Merge(report.Problems, m.warnings())
 	}
-	for _, s := range symptoms {
-		if s.Kind.BlocksWrites() || len(rpc.Metadata(ctx, symptom.WarningsKey)) > 0 {
-			reply.Errors = append(reply.Errors, s.StatusError())
-		}
+	reply.Errors = report.StatusErrors(len(rpc.Metadata(ctx, health.WarningsKey)) > 0, len(rpc.Metadata(ctx, health.NoticesKey)) > 0)
+	if !health.IsRequested(encoded) {
+		return reply, nil
 	}
-	if len(rpc.Metadata(ctx, notice.MetadataKey)) > 0 {
-		for _, n := range m.notices.Current() {
-			reply.Errors = append(reply.Errors, n.StatusError())
-		}
-		if m.autopilot.IsSpare() {
-			reply.Errors = append(reply.Errors, notice.SpareStatus)
-		}
-		if m.autopilot.IsUndersized() {
-			reply.Errors = append(reply.Errors, notice.Undersized)
-		}
-	}
-	return reply, nil
+	fields, err := report.Encode()
+	reply.ProtoReflect().SetUnknown(fields)
+	return reply, err
 }
 
 // storageVersion returns the version of the storage format, which follows the cluster version.

@@ -18,7 +18,7 @@ import (
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
 	"kvd/internal/daemon/record"
-	"kvd/internal/health/notice"
+	"kvd/internal/health"
 	"kvd/internal/replica"
 	"kvd/internal/replica/maintenance"
 	"kvd/internal/replica/peer"
@@ -101,7 +101,7 @@ type autoRejoin struct {
 	replaced bool                 // this process has replaced the member
 }
 
-func newAutoRejoin(p *process, notices *notice.Board) *autoRejoin {
+func newAutoRejoin(p *process, notices *health.Board) *autoRejoin {
 	c := p.config
 	if !c.Healing.AutoRejoin || c.Unsafe.ForceNewCluster {
 		return &autoRejoin{}
@@ -190,7 +190,7 @@ func (a *autoRejoin) exitError(err error) error {
 		return err
 	}
 	if hasDiverged(err) {
-		a.host.Notices.Post(notice.AutoRejoin, notice.Blocked, "this member is not replaced, "+
+		a.host.Notices.Post(health.AutoRejoin, health.Blocked, "this member is not replaced, "+
 			"because its data may be the version to keep; compare the members, and replace the wrong ones manually")
 	}
 	removed, wasRemoved := errors.AsType[*RemovedError](err)

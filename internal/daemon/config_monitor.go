@@ -2,8 +2,10 @@ package daemon
 
 import (
 	"context"
+	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -15,7 +17,7 @@ import (
 	"kvd/internal/base/clock"
 	"kvd/internal/base/metric"
 	"kvd/internal/config"
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 	"kvd/internal/systemd"
 )
 
@@ -38,7 +40,7 @@ type configMonitor struct {
 	in     Inputs
 	tls    *tlsSides // loaded before the first call of symptoms
 	gauge  *prometheus.GaugeVec
-	failed atomic.Pointer[symptom.Symptom] // nil while the check passes
+	failed atomic.Pointer[health.Problem] // nil while the check passes
 
 	// Only run uses these fields.
 	checked     string // the fingerprint of the files at the last check
@@ -121,18 +123,33 @@ func (m *configMonitor) publish(faults string) {
 		}
 		return
 	}
-	s := symptom.FailedCheck(faults)
-	if old := m.failed.Swap(&s); old == nil || *old != s {
+	s := failedCheck(faults)
+	if old := m.failed.Swap(&s); old == nil || old.Text != s.Text {
 		m.gauge.Reset()
 		m.gauge.WithLabelValues(s.Text).Set(1)
 		m.in.Logger.Error("the configuration check fails; repair this before the next restart", "error", faults)
 	}
 }
 
+// failedCheck returns the problem for the output of a failed configuration check. Every client can read a
+// problem, so it cites only the first fault, without the values that the fault quotes.
+func failedCheck(output string) health.Problem {
+	lines := slices.DeleteFunc(strings.Split(output, "\n"), func(line string) bool { return strings.HasPrefix(line, "warning: ") })
+	fault, _, _ := strings.Cut(strings.Join(lines, "\n"), "\n")
+	fault = strings.TrimPrefix(strings.TrimPrefix(fault, "fault: "), "Error: ")
+	possibleSecret := regexp.MustCompile(`"(?:[^"\\]|\\.)*"|\w+://\S*[@?]\S*`)   // a quoted value, or a URL with credentials or parameters
+	fault, _, _ = strings.Cut(possibleSecret.ReplaceAllString(fault, "…"), "; ") // The rest is the remedy.
+	cause := "the configuration check fails"
+	if fault != "" {
+		cause += fmt.Sprintf(": %.300s", fault)
+	}
+	return health.New(health.CheckFailed, "cause", cause)
+}
+
 // symptoms returns the symptom of a failed check, if there is one. It is safe for concurrent use.
-func (m *configMonitor) symptoms() symptom.List {
+func (m *configMonitor) symptoms() health.Problems {
 	if s := m.failed.Load(); s != nil {
-		return symptom.List{*s}
+		return health.Problems{*s}
 	}
 	return m.tls.symptoms()
 }

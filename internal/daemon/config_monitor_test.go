@@ -68,3 +68,11 @@ func TestFailedCheckIsReportedUntilItIsRepaired(t *testing.T) {
 		}
 	})
 }
+
+func TestAFailedCheckIsReportedWithoutItsValues(t *testing.T) {
+	const output = "warning: a\nfault: kvd.toml:1:1: backup: invalid value \"a; \\\"b\": s3://key:secret@host is bad; fix it\nfault: c"
+	const want = "the configuration check fails: kvd.toml:1:1: backup: invalid value …: … is bad"
+	if p := failedCheck(output); p.Args["cause"] != want || !strings.HasSuffix(p.Text, want) {
+		t.Errorf("%+v", p)
+	}
+}

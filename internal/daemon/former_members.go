@@ -11,7 +11,7 @@ import (
 	"sync/atomic"
 
 	"kvd/internal/bootstrap"
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state"
 	"kvd/internal/state/member"
@@ -106,7 +106,7 @@ func (f *formerMembers) compare(sender *peer.Sender) {
 		return true
 	})
 	if isNews {
-		f.logger.Error(describeLeftBehind(m, sender.Data) + "; " + symptom.WritesLeftBehindRemedy)
+		f.logger.Error(health.New(health.WritesLeftBehind, "members", describeLeftBehind(m, sender.Data)).WithRemedy())
 	}
 }
 
@@ -144,7 +144,7 @@ func (f *formerMembers) dismissal(id member.ID) func() {
 }
 
 // symptoms reports the former members that have writes which this cluster lacks.
-func (f *formerMembers) symptoms() symptom.List {
+func (f *formerMembers) symptoms() health.Problems {
 	var texts []string
 	for _, m := range f.record.Load().Former {
 		if m.Newer != (peer.Extent{}) && !f.isReplaced(m.Member) {
@@ -154,7 +154,7 @@ func (f *formerMembers) symptoms() symptom.List {
 	if texts == nil {
 		return nil
 	}
-	return symptom.List{{Kind: symptom.WritesLeftBehind, Text: strings.Join(texts, ", and ")}}
+	return health.Problems{health.New(health.WritesLeftBehind, "members", strings.Join(texts, ", and "))}
 }
 
 func describeLeftBehind(m member.Member, seen peer.Extent) string {

@@ -19,7 +19,9 @@ import (
 	"kvd/internal/base/clock"
 	"kvd/internal/base/prose"
 	"kvd/internal/bootstrap/autorejoin"
+	"kvd/internal/client/apiclient"
 	"kvd/internal/config"
+	"kvd/internal/pki"
 	"kvd/internal/replica"
 	"kvd/internal/replica/maintenance"
 	"kvd/internal/replica/peer"
@@ -120,6 +122,12 @@ func (m *memberRole) servePeers(rejoins *autorejoin.Helper) {
 	mux := http.NewServeMux()
 	m.transport.Routes(mux)
 	peer.HandlePins(mux, m.cluster.pilot.Pin)
+	if hasManagedCertificates(m.config) {
+		pki.HandlePeer(mux, apiclient.RelayEndpoint, relayMaintenance(m.api.Local(), func(id member.ID) bool {
+			_, found := m.replica.View().Members.Member(id)
+			return found
+		}))
+	}
 	if rejoins != nil {
 		mux.Handle("POST "+peer.RejoinPath, rejoins)
 	}

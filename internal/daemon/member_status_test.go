@@ -38,7 +38,7 @@ func TestTheStatusLineShowsTheWorstSymptom(t *testing.T) {
 		"DEGRADED: slow disk: WAL writes take 1s, at least ten times as long as on the other voters; leader": {WAL: slow, Outlier: true},
 		"CANNOT WRITE: no committed entry has been applied for 9s; leader":                                   {WAL: slow, ApplyStalled: 9 * time.Second},
 	} {
-		if got := withSymptom("leader", c.Symptoms()); got != want {
+		if got := withSymptom("leader", c.Problems()); got != want {
 			t.Errorf("%q, want %q", got, want)
 		}
 	}

@@ -15,7 +15,7 @@ import (
 	"kvd/internal/base/metric"
 	"kvd/internal/config"
 	"kvd/internal/credential"
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 	"kvd/internal/replica"
 	"kvd/internal/state"
 	"kvd/internal/state/member"
@@ -34,7 +34,7 @@ type memberCollector struct {
 	maxPending int   // bytes
 	priority   uint
 	gates      []config.GateState
-	symptoms   func() symptom.List
+	symptoms   func() health.Problems
 	families   []family
 }
 

@@ -7,7 +7,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 	"kvd/internal/state/member"
 )
 
@@ -78,8 +78,8 @@ func conditionFamilies() []family {
 		labeled("kvd_symptom", "Whether this member currently has the symptom (1) or not (0).",
 			[]string{"kind"}, func(r *sample, emit emitFunc) {
 				present := r.symptoms()
-				for _, kind := range symptom.Kinds() {
-					emit(boolToFloat(present.Has(kind)), string(kind))
+				for _, code := range health.Codes() {
+					emit(boolToFloat(present.Has(code)), string(code))
 				}
 			}),
 		labeled("kvd_stall_seconds", "How long a stage of the write path has been stalled; 0 if it is not.",

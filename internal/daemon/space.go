@@ -12,7 +12,7 @@ import (
 
 	"kvd/internal/base/clock"
 	"kvd/internal/base/prose"
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 	"kvd/internal/replica/maintenance"
 	"kvd/internal/storage/datadir"
 	"kvd/internal/storage/store"
@@ -174,11 +174,11 @@ type diskMonitor struct {
 	dirs    []string
 	spaceOf func(dir string) (datadir.Space, error)
 	logger  *slog.Logger
-	found   atomic.Pointer[symptom.List] // nil before the first check
+	found   atomic.Pointer[health.Problems] // nil before the first check
 }
 
 // symptoms returns the result of the latest check. It is safe for concurrent use.
-func (d *diskMonitor) symptoms() symptom.List {
+func (d *diskMonitor) symptoms() health.Problems {
 	if found := d.found.Load(); found != nil {
 		return *found
 	}
@@ -192,7 +192,7 @@ func (d *diskMonitor) run(ctx context.Context) error {
 		found := d.check(before)
 		d.found.Store(&found)
 		for _, s := range found {
-			if !before.Has(s.Kind) {
+			if !before.Has(s.Code) {
 				d.logger.Warn("the disk is nearly full, and this member will exit if a write fails; free up disk space", "error", s.Text)
 			}
 		}
@@ -204,14 +204,14 @@ func (d *diskMonitor) run(ctx context.Context) error {
 }
 
 // check returns at most one symptom of each kind, for the first directory that has it.
-func (d *diskMonitor) check(before symptom.List) (found symptom.List) {
+func (d *diskMonitor) check(before health.Problems) (found health.Problems) {
 	minBytes := int64(lowDiskBytes)
-	if before.Has(symptom.DiskSpaceLow) {
+	if before.Has(health.DiskSpaceLow) {
 		minBytes += walReserve
 	}
-	add := func(kind symptom.Kind, format string, args ...any) {
-		if !found.Has(kind) {
-			found = append(found, symptom.Symptom{Kind: kind, Text: fmt.Sprintf(format, args...)})
+	add := func(code health.Code, dir string, free any) {
+		if !found.Has(code) {
+			found = append(found, health.New(code, "dir", dir, "free", free))
 		}
 	}
 	for _, dir := range d.dirs {
@@ -221,10 +221,10 @@ func (d *diskMonitor) check(before symptom.List) (found symptom.List) {
 			continue
 		}
 		if space.FreeBytes < minBytes {
-			add(symptom.DiskSpaceLow, "low disk space: the file system of %s has %s free", dir, prose.Bytes(space.FreeBytes))
+			add(health.DiskSpaceLow, dir, prose.Bytes(space.FreeBytes))
 		}
 		if space.FreeInodes < min(lowInodes, space.Inodes/10) {
-			add(symptom.InodesLow, "low on inodes: the file system of %s has %d free", dir, space.FreeInodes)
+			add(health.InodesLow, dir, space.FreeInodes)
 		}
 	}
 	return found

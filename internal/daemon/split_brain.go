@@ -18,7 +18,7 @@ import (
 	"kvd/internal/base/pemfile"
 	"kvd/internal/bootstrap"
 	"kvd/internal/config"
-	"kvd/internal/health/notice"
+	"kvd/internal/health"
 	"kvd/internal/pki"
 	"kvd/internal/replica/maintenance"
 	"kvd/internal/replica/peer"
@@ -50,7 +50,7 @@ type splitBrainWatch struct {
 	log      *wal.Log
 	reports  *removalReports
 	former   *formerMembers
-	notices  *notice.Board
+	notices  *health.Board
 	config   *config.Config
 	tls      func() *tls.Config
 	lastSeen atomic.Pointer[seenSide] // nil before the first
@@ -289,7 +289,7 @@ func movedPath(cert *x509.Certificate) string {
 func (w *splitBrainWatch) post(own peer.Side, other *peer.Side) {
 	if other == nil {
 		w.posted = ""
-		w.notices.Clear(notice.SplitBrain)
+		w.notices.Clear(health.SplitBrain)
 		return
 	}
 	// A member that both sides list is on the recovered side, which has removed the others.
@@ -306,7 +306,7 @@ func (w *splitBrainWatch) post(own peer.Side, other *peer.Side) {
 	}
 	w.posted = names
 	w.postedAt = time.Now()
-	w.notices.Post(notice.SplitBrain, notice.Blocked, fmt.Sprintf(
+	w.notices.Post(health.SplitBrain, health.Blocked, fmt.Sprintf(
 		"a recovery has split the cluster: this side has %s, and a separate cluster has %s; "+
 			"choose the side whose data you keep, as described under %s",
 		describeSide(here, own.Revision), describeSide(there, other.Revision), splitBrainGuide))

@@ -22,7 +22,7 @@ import (
 	"kvd/internal/base/clock"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/config"
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 	"kvd/internal/pki"
 	"kvd/internal/pki/clientcert"
 	"kvd/internal/storage/datadir"
@@ -140,11 +140,10 @@ func RejectedTLSFiles(ctx context.Context, c *config.Config) (reason string, err
 }
 
 // symptoms reports rejected TLS files, because the next start has no previous ones to keep.
-func (t *tlsSides) symptoms() symptom.List {
+func (t *tlsSides) symptoms() health.Problems {
 	for _, files := range t.all() {
 		if files.LoadError() != nil {
-			text := "the next start may fail, because the " + files.side + " TLS files on disk were rejected"
-			return symptom.List{{Kind: symptom.CheckFailed, Text: text}}
+			return health.Problems{health.New(health.CheckFailed, "cause", "the "+files.side+" TLS files on disk were rejected")}
 		}
 	}
 	return nil

@@ -10,7 +10,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
-	"kvd/internal/testkit"
+	"kvd/internal/health"
 )
 
 func TestBackupDescriptionReflectsItsAge(t *testing.T) {
@@ -57,14 +57,14 @@ func TestBackupDescriptionReflectsItsAge(t *testing.T) {
 		"FAULT, t:wiped was emptied; see the leader's journal",
 		"SNAPSHOTS FAIL, the last 3 did not reach u:full; see the leader's journal",
 	}
-	read := testkit.Value(readMetrics(page.Body))(t)
-	got := read.backups
-	slices.SortFunc(got, func(a, b Backup) int { return strings.Compare(a.Target, b.Target) })
+	read := factsIn(t, page.Body.String())
+	got := read.Backups
+	slices.SortFunc(got, func(a, b health.Backup) int { return strings.Compare(a.Target, b.Target) })
 	if len(got) != len(want) {
 		t.Fatalf("%+v", got)
 	}
 	for i, b := range got {
-		if _, text := b.Describe(now); text != want[i] {
+		if _, text := DescribeBackup(b, now); text != want[i] {
 			t.Errorf("%q, want %q", text, want[i])
 		}
 	}

@@ -6,7 +6,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 	"kvd/internal/state/quorum"
 )
 
@@ -27,7 +27,7 @@ func (f *Finding) about(m *Member) *Finding {
 // dueTo records the cause of a finding. It has no effect if no earlier finding matches the cause.
 func (f *Finding) dueTo(c cause) { f.cause = c }
 
-func (s Severity) rank() int { return slices.Index([]Severity{OK, Note, Warning, Problem}, s) }
+func rank(s Severity) int { return slices.Index([]Severity{OK, Note, Warning, Problem}, s) }
 
 // causesFirst sorts findings by severity and puts each root cause before its consequences. It sets
 // CausedBy on the consequences. CausedBy stays empty if a consequence is more severe than its
@@ -40,7 +40,7 @@ func causesFirst(all []Finding) []Finding {
 	for i, f := range all {
 		at := slices.IndexFunc(all[:i], func(g Finding) bool {
 			isAboutMember := f.cause.member == 0 || g.member == f.cause.member
-			return g.Check == f.cause.check && g.Severity.rank() >= Warning.rank() && isAboutMember
+			return g.Check == f.cause.check && rank(g.Severity) >= rank(Warning) && isAboutMember
 		})
 		if at < 0 {
 			groupOf[i] = len(groups)
@@ -49,16 +49,16 @@ func causesFirst(all []Finding) []Finding {
 		}
 		groupOf[i] = groupOf[at]
 		group := &groups[groupOf[i]]
-		if root := (*group)[0]; root.Severity.rank() >= f.Severity.rank() && !f.essential {
+		if root := (*group)[0]; rank(root.Severity) >= rank(f.Severity) && !f.essential {
 			f.CausedBy = root.Check
 		}
 		*group = append(*group, f)
 	}
-	worst := func(group []Finding) (rank int) {
+	worst := func(group []Finding) (highest int) {
 		for _, f := range group {
-			rank = max(rank, f.Severity.rank())
+			highest = max(highest, rank(f.Severity))
 		}
-		return rank
+		return highest
 	}
 	slices.SortStableFunc(groups, func(a, b []Finding) int { return cmp.Compare(worst(b), worst(a)) })
 	for _, group := range groups { // put marked consequences directly after their root cause
@@ -70,16 +70,16 @@ func causesFirst(all []Finding) []Finding {
 // ownCause returns the member-specific cause of a member's failure or slowness, or the zero cause
 // if there is none.
 func (c *Cluster) ownCause(m *Member) cause {
-	switch symptoms := m.Symptoms(); {
+	switch symptoms := m.Problems(); {
 	case !m.Up():
 		return cause{"members", m.GetID()}
-	case symptoms.Has(symptom.WALHung, symptom.DatabaseHung):
+	case symptoms.Has(health.WALHung, health.DatabaseHung):
 		return cause{"disks", m.GetID()}
 	case c.missingConnections(m) > 0:
 		return cause{check: "network"}
 	case !m.CanWrite():
 		return cause{"replication", m.GetID()}
-	case symptoms.Has(symptom.WALOutlier, symptom.WALSlow):
+	case symptoms.Has(health.WALOutlier, health.WALSlow):
 		return cause{"disks", m.GetID()}
 	}
 	return cause{}
@@ -150,16 +150,16 @@ func (c *Cluster) causeOfFailedWrite() cause {
 }
 
 // causeOfStall returns the cause of a replication symptom on a member.
-func (c *Cluster) causeOfStall(m *Member, kind symptom.Kind) cause {
+func (c *Cluster) causeOfStall(m *Member, code health.Code) cause {
 	own := c.ownCause(m)
-	if own.check == "network" || m.Symptoms().Has(symptom.WALHung, symptom.DatabaseHung) {
+	if own.check == "network" || m.Problems().Has(health.WALHung, health.DatabaseHung) {
 		return own
 	}
-	if kind == symptom.CommitStalled || kind == symptom.ResignedCommitStalled {
+	if code == health.CommitStalled || code == health.ResignedCommitStalled {
 		// Followers that are down or hung explain a stalled commit only if the remaining voters are
 		// not a quorum.
 		lost := c.filter(func(other *Member) bool {
-			return !other.GetIsLearner() && (!other.Up() || other.Symptoms().Has(symptom.WALHung))
+			return !other.GetIsLearner() && (!other.Up() || other.Problems().Has(health.WALHung))
 		})
 		if voters, _ := c.voters(); voters-len(lost) < quorum.Size(voters) && len(lost) > 0 {
 			return c.ownCause(lost[0])

@@ -17,6 +17,8 @@ import (
 	"github.com/dustin/go-humanize/english"
 
 	"kvd/internal/base/pemfile"
+	"kvd/internal/health"
+	"kvd/internal/health/remedy"
 	"kvd/internal/pki/clientcert"
 	"kvd/internal/transport/localhost"
 )
@@ -32,80 +34,6 @@ const (
 	// maxNamedClients is how many clients a member names in its metrics.
 	maxNamedClients = 10
 )
-
-// certificateMetrics holds what a member's metrics say about certificates.
-type certificateMetrics struct {
-	hasBuiltinCA, isSigner bool
-	rotationStart          time.Time
-	parentExpiry           time.Time
-	servedExpiry           time.Time           // of the chain on the client ports
-	caExpiry               time.Time           // of the CA that the peer port trusts
-	issued                 []issuedCertificate // those that need attention
-	reportsUses            bool                // the member reports the client certificates in use
-	useCount               int
-	uses                   []certificateUse // those that expire first
-	pastUses               []certificateUse // the same for clients that may be gone
-	failing                []failingClient
-}
-
-// certificateUse is a client's use of a certificate.
-type certificateUse struct {
-	user, address string
-	notAfter      time.Time
-	idle          time.Duration
-}
-
-type failingClient struct {
-	address, reason string
-	duration        time.Duration
-}
-
-func (m *certificateMetrics) addCertificateSample(s sample) {
-	switch s.name {
-	case "kvd_authority_signer":
-		m.hasBuiltinCA = true
-		m.isSigner = s.value > 0
-	case "kvd_authority_rotation_start_timestamp_seconds":
-		m.rotationStart = timeOf(s.value)
-	case "kvd_authority_parent_expiry_timestamp_seconds":
-		m.parentExpiry = timeOf(s.value)
-	case "kvd_authority_client_certificate_attention_expiry_timestamp_seconds":
-		m.issued = append(m.issued,
-			issuedCertificate{s.labels["user"], s.labels["serial"], clientcert.Condition(s.labels["condition"]), timeOf(s.value)})
-	case "kvd_authority_client_certificates_in_use":
-		m.reportsUses = true
-		m.useCount = int(s.value)
-	case "kvd_authority_client_certificate_in_use_expiry_timestamp_seconds":
-		m.uses = append(m.uses, certificateUse{user: s.labels["user"], address: s.labels["address"], notAfter: timeOf(s.value)})
-	case "kvd_authority_client_certificate_idle_expiry_timestamp_seconds":
-		m.pastUseOf(s).notAfter = timeOf(s.value)
-	case "kvd_authority_client_certificate_idle_seconds":
-		m.pastUseOf(s).idle = time.Duration(s.value) * time.Second
-	case "kvd_tls_client_failing_seconds":
-		m.failing = append(m.failing, failingClient{s.labels["address"], s.labels["reason"], time.Duration(s.value) * time.Second})
-	case "kvd_tls_expiry_timestamp_seconds":
-		if s.labels["side"] == "client" && s.labels["what"] == "certificate" {
-			m.servedExpiry = timeOf(s.value)
-		}
-		if s.labels["side"] == "peer" && s.labels["what"] == "trusted CA" {
-			m.caExpiry = timeOf(s.value)
-		}
-	}
-}
-
-// pastUseOf returns the past use that a sample describes, and adds it if it is new.
-func (m *certificateMetrics) pastUseOf(s sample) *certificateUse {
-	use := certificateUse{user: s.labels["user"], address: s.labels["address"]}
-	if at := slices.IndexFunc(m.pastUses, use.hasSameClient); at >= 0 {
-		return &m.pastUses[at]
-	}
-	m.pastUses = append(m.pastUses, use)
-	return &m.pastUses[len(m.pastUses)-1]
-}
-
-func (u certificateUse) hasSameClient(other certificateUse) bool {
-	return u.user == other.user && u.address == other.address
-}
 
 // Validity is the validity period of a certificate. The zero value means that there is no
 // certificate.
@@ -193,32 +121,32 @@ func (v Validity) expiredAt(now time.Time) bool {
 
 func (e *examination) checkCertificates(r *report) {
 	seen := 0
-	check := func(subject, remedy string, v Validity, renewed bool) {
+	check := func(subject string, advice remedy.Remedy, v Validity, renewed bool) {
 		if v.NotAfter.IsZero() {
 			return
 		}
 		seen++
-		e.checkValidity(r, subject, remedy, v, renewed)
+		e.checkValidity(r, subject, advice, v, renewed)
 	}
-	renew := "write a new certificate and key to the same files; kvd reloads them automatically"
-	replace := "request a new certificate from your CA"
+	renew := remedy.New("write a new certificate and key to the same files; kvd reloads them automatically")
+	replace := remedy.New("request a new certificate from your CA")
 	if e.HasBuiltinCA() {
-		renew = "kvd renews the certificate automatically once the member can reach a signer. Otherwise, " + joinAgain
-		replace = "run `kvctl client-certificate USER` on a member's host"
+		renew = remedy.New("kvd renews the certificate automatically once the member can reach a signer", then, "Otherwise, ", joinAgain())
+		replace = remedy.New("run ", remedy.Command("kvctl client-certificate USER"), " on a member's host")
 	}
 	caExpiry := e.caExpiry()
 	for _, m := range e.Members {
 		before := len(r.findings)
 		served := m.ClientCertificate
-		if served.NotAfter.IsZero() && m.metrics != nil && !e.HasBuiltinCA() { // The local socket serves no certificate.
-			served.NotAfter = m.metrics.servedExpiry
+		if served.NotAfter.IsZero() && m.facts != nil && !e.HasBuiltinCA() { // The local socket serves no certificate.
+			served.NotAfter = m.facts.ServedExpiry
 		}
-		remedy := renew
+		advice := renew
 		if !caExpiry.IsZero() && caExpiry.Sub(e.At) < expiresSoon { // The CA is part of each chain.
-			remedy = rotateCA
+			advice = rotateCA()
 		}
-		check(m.Label()+"'s server certificate", remedy, served, e.HasBuiltinCA())
-		check(m.Label()+"'s peer certificate", remedy, m.PeerCertificate, e.HasBuiltinCA())
+		check(m.Label()+"'s server certificate", advice, served, e.HasBuiltinCA())
+		check(m.Label()+"'s peer certificate", advice, m.PeerCertificate, e.HasBuiltinCA())
 		// An expired certificate makes the member unreachable, so let later findings about the
 		// member refer to these findings as their cause.
 		if m.ClientCertificate.expiredAt(e.At) || m.PeerCertificate.expiredAt(e.At) {
@@ -236,8 +164,8 @@ func (e *examination) checkCertificates(r *report) {
 	if e.ownErr != nil {
 		r.add(Warning, e.ownErr.Error(), "check the file given with --cert")
 	}
-	if seen > 0 {
-		r.passIfEmpty(english.Plural(seen, "certificate", "") + " checked, none expires soon")
+	if seen > 0 && len(r.findings) == 0 { // The note below does not contradict it.
+		r.add(OK, english.Plural(seen, "certificate", "")+" checked, none expires soon")
 	}
 	if e.HasBuiltinCA() && len(unknown) > 0 {
 		r.add(Note, "could not check the certificates that clients present to "+Names(unknown), "start or upgrade those members")
@@ -245,29 +173,30 @@ func (e *examination) checkCertificates(r *report) {
 }
 
 // checkUses reports the expiring certificates that clients present. replace says how to get a new one.
-func (e *examination) checkUses(r *report, uses []certificateUse, replace string) {
-	remedy := "restart the application, unless it loads its renewed certificate when it reconnects. If it has none, first " + replace
+func (e *examination) checkUses(r *report, uses []health.Use, replace remedy.Remedy) {
+	advice := remedy.New("restart the application, unless it loads its renewed certificate when it reconnects",
+		then, "If it has none, first ", replace)
 	for _, u := range uses {
 		before := len(r.findings)
-		subject := fmt.Sprintf("the certificate that user %s presents from %s", u.user, u.address)
-		e.checkValidity(r, subject, remedy, Validity{NotAfter: u.notAfter}, false)
-		if len(r.findings) == before || u.idle == 0 {
+		subject := fmt.Sprintf("the certificate that user %s presents from %s", u.User, u.Address)
+		e.checkValidity(r, subject, advice, Validity{NotAfter: u.NotAfter}, false)
+		if len(r.findings) == before || u.Idle == 0 {
 			continue
 		}
-		r.findings[before].Found += "; last used " + e.ago(e.At.Add(-u.idle))
+		r.findings[before].Found += "; last used " + e.ago(e.At.Add(-u.Idle))
 		r.findings[before].Severity = Warning // The client may have been replaced.
 	}
-	isFull := func(named []certificateUse) bool {
-		isLasting := func(u certificateUse) bool { return u.notAfter.Sub(e.At) >= expiresSoon }
+	isFull := func(named []health.Use) bool {
+		isLasting := func(u health.Use) bool { return u.NotAfter.Sub(e.At) >= expiresSoon }
 		return len(named) >= maxNamedClients && !slices.ContainsFunc(named, isLasting)
 	}
-	for _, m := range e.filter(func(m *Member) bool { return m.metrics != nil }) {
-		if more := m.metrics.useCount - len(m.metrics.uses); more > 0 && isFull(m.metrics.uses) {
+	for _, m := range e.filter(func(m *Member) bool { return m.facts != nil }) {
+		if more := m.facts.UseCount - len(m.facts.Uses); more > 0 && isFull(m.facts.Uses) {
 			r.add(Warning, fmt.Sprintf("this list is incomplete: %s has %d more, which may expire soon too", m.Label(), more),
-				listCertificates)
-		} else if isFull(m.metrics.pastUses) {
+				onSigner("cluster certificates"))
+		} else if isFull(m.facts.PastUses) {
 			r.add(Warning, fmt.Sprintf("this list may be incomplete: %s names only %d past uses", m.Label(), maxNamedClients),
-				listCertificates)
+				onSigner("cluster certificates"))
 		}
 	}
 }
@@ -280,48 +209,55 @@ func (c *Cluster) CertificateFindings() []Finding {
 	r := &report{check: "certificates"}
 	var began, parentExpiry time.Time
 	for _, m := range c.Signers() {
-		began = cmp.Or(began, m.metrics.rotationStart)
-		parentExpiry = cmp.Or(parentExpiry, m.metrics.parentExpiry)
+		began = cmp.Or(began, m.facts.RotationStart)
+		parentExpiry = cmp.Or(parentExpiry, m.facts.ParentExpiry)
 	}
 	if !began.IsZero() {
 		r.add(warningIf(c.At.Sub(began) > overdueRotation),
 			"the CA rotation that began "+c.ago(began)+" is unfinished, so the old CA is still trusted",
-			"run `kvctl cluster rotate --status` on a signer to see what it waits for")
+			onSigner("cluster rotate --status"), " to see what it waits for")
 	}
 	if expiry := c.caExpiry(); !expiry.IsZero() && expiry.Sub(c.At) < caExpiresSoon {
-		r.add(Warning, "the built-in CA is valid only until "+expiry.Format(time.DateOnly), rotateCA)
+		r.add(Warning, "the built-in CA is valid only until "+expiry.Format(time.DateOnly), rotateCA())
 	}
 	if !parentExpiry.IsZero() {
 		c.checkValidity(r, "the intermediate CA certificate",
-			"have the parent CA sign again: run `kvctl cluster certify --ca-cert=FILE` on a signer",
+			remedy.New("have the parent CA sign again: ", onSigner("cluster certify --ca-cert=FILE")),
 			Validity{NotAfter: parentExpiry}, false)
 	}
 	addresses := map[string][]string{} // by reason
 	longest := map[string]time.Duration{}
-	for _, m := range c.filter(func(m *Member) bool { return m.metrics != nil }) {
-		for _, f := range m.metrics.failing {
-			addresses[f.reason] = append(addresses[f.reason], f.address)
-			longest[f.reason] = max(longest[f.reason], f.duration)
+	for _, m := range c.filter(func(m *Member) bool { return m.facts != nil }) {
+		for _, f := range m.facts.Failing {
+			addresses[f.Reason] = append(addresses[f.Reason], f.Address)
+			longest[f.Reason] = max(longest[f.Reason], f.Duration)
 		}
 	}
 	for _, reason := range slices.Sorted(maps.Keys(addresses)) {
 		from := strings.Join(slices.Compact(slices.Sorted(slices.Values(addresses[reason]))), ", ")
 		r.add(warningIf(longest[reason] >= lastingFailure),
 			"TLS handshakes from "+from+" have failed in the last 3 minutes: "+reason,
-			"give the application a valid certificate and the current CA file, and restart it; `journalctl -u kvd` shows each error")
+			"give the application a valid certificate and the current CA file, and restart it; ", remedy.Logs(), " shows each error")
 	}
 	return r.findings
 }
 
-const rotateCA = "run `kvctl cluster rotate` on a signer, and give every client new files"
+// onSigner says to run kvctl with these arguments on a signer.
+func onSigner(args string) remedy.Remedy {
+	return remedy.New("run ", remedy.Command("kvctl "+args), " on a signer")
+}
+
+func rotateCA() remedy.Remedy {
+	return remedy.New(onSigner("cluster rotate"), ", and give every client new files")
+}
 
 // caExpiry returns when the built-in CA expires, or zero if that is unknown or the CA is being replaced.
 func (c *Cluster) caExpiry() time.Time {
 	signers := c.Signers()
-	if len(signers) == 0 || !signers[0].metrics.rotationStart.IsZero() {
+	if len(signers) == 0 || !signers[0].facts.RotationStart.IsZero() {
 		return time.Time{}
 	}
-	return signers[0].metrics.caExpiry
+	return signers[0].facts.CAExpiry
 }
 
 func warningIf(isLasting bool) Severity {
@@ -333,7 +269,7 @@ func warningIf(isLasting bool) Severity {
 
 // checkValidity reports a certificate that is not valid or expires soon. A certificate that is renewed
 // automatically may be short-lived, so its thresholds depend on its lifetime.
-func (c *Cluster) checkValidity(r *report, subject, remedy string, v Validity, renewed bool) {
+func (c *Cluster) checkValidity(r *report, subject string, advice remedy.Remedy, v Validity, renewed bool) {
 	soon := expiresSoon
 	verySoon := expiresVerySoon
 	if renewed { // renewal starts when a third of the lifetime is left
@@ -343,36 +279,36 @@ func (c *Cluster) checkValidity(r *report, subject, remedy string, v Validity, r
 	}
 	switch left := v.NotAfter.Sub(c.At); {
 	case left <= 0:
-		r.add(Problem, fmt.Sprintf("%s has expired (%s)", subject, v.NotAfter.Format(time.DateOnly)), remedy)
+		r.add(Problem, fmt.Sprintf("%s has expired (%s)", subject, v.NotAfter.Format(time.DateOnly)), advice)
 	case v.NotBefore.After(c.At.Add(clockTolerance)):
 		r.add(Problem, fmt.Sprintf("%s is not valid before %s", subject, v.NotBefore.Format(time.RFC3339)),
-			"check this host's clock. If it is correct: "+remedy)
+			"check this host's clock", then, "If it is correct: ", advice)
 	case c.At.Before(v.replacedAt): // Its renewal is not late.
 	case left < verySoon:
-		r.add(Problem, fmt.Sprintf("%s expires in %s", subject, Remaining(v.NotAfter, c.At)), remedy)
+		r.add(Problem, fmt.Sprintf("%s expires in %s", subject, Remaining(v.NotAfter, c.At)), advice)
 	case left < soon:
-		r.add(Warning, fmt.Sprintf("%s expires in %s", subject, Remaining(v.NotAfter, c.At)), remedy)
+		r.add(Warning, fmt.Sprintf("%s expires in %s", subject, Remaining(v.NotAfter, c.At)), advice)
 	}
 }
 
 // certificateUses returns each client's certificate with the earliest expiry, and the members that
 // have not reported their clients. A past use never hides a current one.
-func certificateUses(members []*Member) (uses []certificateUse, unknown []*Member) {
-	var all []certificateUse
+func certificateUses(members []*Member) (uses []health.Use, unknown []*Member) {
+	var all []health.Use
 	for _, m := range members {
-		if m.metrics != nil && m.metrics.reportsUses {
-			all = slices.Concat(all, m.metrics.uses, m.metrics.pastUses)
+		if m.facts != nil && m.facts.ReportsUses {
+			all = slices.Concat(all, m.facts.Uses, m.facts.PastUses)
 		} else if m.GetName() != "" {
 			unknown = append(unknown, m)
 		}
 	}
-	slices.SortFunc(all, func(a, b certificateUse) int {
-		return cmp.Or(cmp.Compare(a.user, b.user), cmp.Compare(a.address, b.address), a.notAfter.Compare(b.notAfter),
-			cmp.Compare(a.idle, b.idle))
+	slices.SortFunc(all, func(a, b health.Use) int {
+		return cmp.Or(cmp.Compare(a.User, b.User), cmp.Compare(a.Address, b.Address), a.NotAfter.Compare(b.NotAfter),
+			cmp.Compare(a.Idle, b.Idle))
 	})
 	for _, u := range all {
-		covers := func(earlier certificateUse) bool {
-			return earlier.hasSameClient(u) && (earlier.idle == 0 || u.idle > 0)
+		covers := func(earlier health.Use) bool {
+			return earlier.HasSameClient(u) && (earlier.Idle == 0 || u.Idle > 0)
 		}
 		if !slices.ContainsFunc(uses, covers) {
 			uses = append(uses, u)
@@ -383,28 +319,35 @@ func certificateUses(members []*Member) (uses []certificateUse, unknown []*Membe
 
 // joinAgain is the remedy for a member whose certificate is rejected, in a cluster with the
 // built-in CA.
-const joinAgain = "run `kvctl cluster invite`, then `echo TOKEN | kvd cluster join -` on the member's host; the member keeps its data"
+func joinAgain() remedy.Remedy {
+	return remedy.New(join(""), " on the member's host; the member keeps its data")
+}
+
+// join says to create a join token with these flags, and to use it.
+func join(flags string) remedy.Remedy {
+	return remedy.New("run ", remedy.Kvctl("cluster invite"+flags), ", then ", remedy.Command("echo TOKEN | kvd cluster join -"))
+}
 
 func (e *examination) checkCA(r *report) {
 	if !e.HasBuiltinCA() {
 		return
 	}
-	const replace = "copy a backup of the \"authority\" directory into a member's data directory and restart that member. " +
-		"If you have no backup, run `kvd cluster create --new-authority`"
+	replace := remedy.New(`copy a backup of the "authority" directory into a member's data directory and restart that member`,
+		then, "If you have no backup, run ", remedy.Command("kvd cluster create --new-authority"))
 	unknown := e.filter(func(m *Member) bool {
-		return m.GetName() != "" && (m.metrics == nil || m.isKvd() && !m.metrics.hasBuiltinCA)
+		return m.GetName() != "" && (m.facts == nil || m.isKvd() && !m.facts.HasBuiltinCA)
 	})
 	switch signers := e.Signers(); {
 	case len(signers) == 0 && len(unknown) == 0:
 		r.add(Problem, "no member has the CA keys, so certificates cannot be renewed and new hosts cannot join", replace)
 	case len(signers) == 0:
 		r.add(Warning, "no member is known to have the CA keys, which are needed to renew certificates; could not check "+Names(unknown),
-			"start or upgrade those members. If the keys are lost, "+replace)
+			"start or upgrade those members", then, "If the keys are lost, ", replace)
 	case len(signers) == 1 && len(unknown) == 0:
 		r.add(Note, "only "+Names(signers)+" can sign and renew certificates",
 			"back up the \"authority\" directory in that member's data directory, "+
-				"or give the CA keys to every voter with `kvctl cluster authority --signers=several`")
+				"or give the CA keys to every voter with ", remedy.Kvctl("cluster authority --signers=several"))
 	default:
-		r.add(OK, Names(signers)+" can sign and renew certificates", "")
+		r.add(OK, Names(signers)+" can sign and renew certificates")
 	}
 }

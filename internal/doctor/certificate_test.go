@@ -91,7 +91,7 @@ func TestCertificateMetricsBecomeFindings(t *testing.T) {
 	} {
 		e := healthyExamination(1)
 		e.Members[0].ClientCertificate = Validity{}
-		e.Members[0].metrics = testkit.Value(readMetrics(strings.NewReader(c.page + "\n")))(t)
+		e.Members[0].facts = factsIn(t, c.page+"\n")
 		var r report
 		e.checkCertificates(&r)
 		if !slices.ContainsFunc(r.findings, func(f Finding) bool { return f.Severity == c.severity && strings.Contains(f.Found, c.found) }) {

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/health/remedy"
 	"kvd/internal/transport/localhost"
 )
 
@@ -28,8 +29,8 @@ func (e *examination) checkAccess(r *report) {
 	case !e.Auth.GetEnabled() && plaintextClients:
 		r.add(Warning, "authentication is disabled and clients connect without TLS, "+
 			"so anyone who can reach the port can read and modify all data",
-			"require TLS client certificates (client-cert-auth), or enable authentication with `kvctl user add root` "+
-				"and `kvctl auth enable`")
+			"require TLS client certificates (client-cert-auth), or enable authentication with ", remedy.Kvctl("user add root"),
+			" and ", remedy.Kvctl("auth enable"))
 	case e.Auth.GetEnabled() && plaintextClients:
 		r.add(Warning, "clients connect without TLS, so passwords and data cross the network unencrypted",
 			"set cert-file and key-file, and use https:// in listen-client-urls and advertise-client-urls")
@@ -50,7 +51,8 @@ func (e *examination) checkAddresses(r *report) {
 	owner := map[string]string{}
 	warn := func(m *Member, u, what string) {
 		r.add(Warning, fmt.Sprintf("%s advertises %s, %s", m.Label(), u, what),
-			"set advertise-client-urls to an address that other hosts can reach; for a peer URL, use kvctl member update --peer-urls")
+			"set advertise-client-urls to an address that other hosts can reach; for a peer URL, use ",
+			remedy.Kvctl("member update "+m.hexID()+" --peer-urls=URL"))
 	}
 	for _, m := range e.Members {
 		for _, u := range slices.Concat(m.GetClientURLs(), m.GetPeerURLs()) {

@@ -7,7 +7,10 @@ import (
 	"github.com/dustin/go-humanize"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/health/symptom"
+	"kvd/internal/base/shell"
+	"kvd/internal/health"
+	"kvd/internal/health/remedy"
+	"kvd/internal/limit/usage"
 )
 
 // This file checks alarms, disk space and data consistency.
@@ -27,23 +30,25 @@ func (e *examination) checkAlarms(r *report) {
 		return
 	}
 	for _, a := range e.Alarms {
-		remedy := "this version does not know the alarm type; clear the alarm with `kvctl alarm disarm`"
+		disarm := remedy.Kvctl("alarm disarm")
+		advice := remedy.New("this version does not know the alarm type; clear the alarm with ", disarm)
 		switch a.GetAlarm() {
 		case pb.AlarmType_NOSPACE:
-			remedy = fmt.Sprintf("the cluster rejects writes until you free space. "+
-				"Run `kvctl compaction %d`, or raise quota-backend-bytes. If the alarm does not clear automatically, "+
-				"as with etcd members, run `kvctl defrag` on each member's host, then `kvctl alarm disarm`. "+
-				"If the member's index is full, delete keys, add memory or raise quota-index-bytes", e.Revision())
+			advice = remedy.New("the cluster rejects writes until you free space",
+				then, "Run ", remedy.Kvctl(fmt.Sprint("compaction ", e.Revision())), ", or raise quota-backend-bytes",
+				then, "If the alarm does not clear automatically, as with etcd members, run ", remedy.Command("kvctl defrag"),
+				" on each member's host, then ", disarm,
+				then, "If the member's index is full, delete keys, add memory or raise quota-index-bytes")
 		case pb.AlarmType_CORRUPT:
 			replace := e.replacement()
 			if a.GetMemberID() == 0 {
 				replace = e.replacementOfVoter()
 			}
-			remedy = "the members' data is inconsistent. Run `kvctl endpoint hashkv` on each member's host, " +
-				"with the same --rev, to find the member whose hash differs. To replace that member, " + replace +
-				". Then run `kvctl alarm disarm`"
+			advice = remedy.New("the members' data is inconsistent", then, "Run ", remedy.Command("kvctl endpoint hashkv"),
+				" on each member's host, with the same --rev, to find the member whose hash differs",
+				then, "To replace that member, ", replace, then, "Then run ", disarm)
 		}
-		f := r.add(Problem, fmt.Sprintf("%s alarm on %s", a.GetAlarm(), e.NameOf(a.GetMemberID())), remedy)
+		f := r.add(Problem, fmt.Sprintf("%s alarm on %s", a.GetAlarm(), e.NameOf(a.GetMemberID())), advice)
 		f.member = a.GetMemberID()
 		if a.GetAlarm() == pb.AlarmType_NOSPACE { // all members hold the same data
 			f.dueTo(e.alarmCause(pb.AlarmType_NOSPACE))
@@ -53,7 +58,7 @@ func (e *examination) checkAlarms(r *report) {
 }
 
 func (e *examination) checkSpace(r *report) {
-	fullest := 0.0
+	fullest := -1.0
 	for _, m := range e.Members {
 		s := m.Status
 		if !m.Up() || s.GetDbSize() == 0 {
@@ -64,41 +69,68 @@ func (e *examination) checkSpace(r *report) {
 		if unused > fragmentationWarning && s.GetDbSize() >= minDefragSize {
 			r.add(Warning, fmt.Sprintf("%.0f%% of %s's database file (%s) is unused space",
 				unused*100, m.Label(), humanize.Bytes(uint64(s.GetDbSize()))),
-				"run `kvctl defrag --endpoints="+m.Endpoint+
-					"` to reclaim the space. etcd members serve no requests while they defragment; defragment the leader last").
+				"run ", remedy.KvctlAt(m.Endpoint, "defrag"), ", or ", remedy.Command("kvctl defrag"), " on the member's host, to reclaim the space",
+				then, "etcd members serve no requests while they defragment; defragment the leader last").
 				dueTo(e.alarmCause(pb.AlarmType_NOSPACE))
 		}
-		if s.GetDbSizeQuota() <= 0 {
+		if m.Quota() == 0 {
+			r.add(Note, fmt.Sprintf("%s's database uses %s, but its quota is unknown", m.Label(), humanize.Bytes(uint64(m.Used()))),
+				"compare that with its quota-backend-bytes, or make its /metrics endpoint reachable from this host")
+		}
+		if m.Quota() <= 0 {
 			continue
 		}
 		taken := m.Used()
-		full := float64(taken) / float64(s.GetDbSizeQuota())
+		full := float64(taken) / float64(m.Quota())
 		fullest = max(fullest, full)
-		if full > quotaWarning && !m.undersized() {
+		if full > quotaWarning && !m.Problems().Has(health.Undersized) {
 			r.add(quotaSeverity(full), fmt.Sprintf("%s's database uses %s of its %s quota", m.Label(),
-				humanize.Bytes(uint64(taken)), humanize.Bytes(uint64(s.GetDbSizeQuota()))),
-				"the cluster rejects all writes when a voter reaches its quota. Find large prefixes (`kvctl top`), "+
-					"delete unneeded keys and compact (kvctl compaction), or raise quota-backend-bytes. "+
-					"etcd members must also be defragmented (kvctl defrag)").
+				humanize.Bytes(uint64(taken)), humanize.Bytes(uint64(m.Quota()))),
+				"the cluster rejects all writes when a voter reaches its quota", then, "Find large prefixes (", remedy.Kvctl("top"),
+				"), delete unneeded keys and compact (", compaction(), "), or raise quota-backend-bytes",
+				then, "etcd members must also be defragmented (", remedy.Kvctl("defrag --cluster"), ")").
 				dueTo(e.alarmCause(pb.AlarmType_NOSPACE))
 		}
 	}
-	r.passIfEmpty(fmt.Sprintf("the largest database uses %.0f%% of its quota", fullest*100))
+	if fullest >= 0 {
+		r.passIfEmpty(fmt.Sprintf("the largest database uses %.0f%% of its quota", fullest*100))
+	}
+}
+
+func compaction() remedy.Part { return remedy.Kvctl("compaction REVISION") }
+
+// checkLimits reports the roles whose requests a limit is rejecting, or is about to.
+func (e *examination) checkLimits(r *report) {
+	for _, l := range e.limits {
+		if float64(l.Used) <= quotaProblem*float64(l.Value) {
+			continue
+		}
+		raise := fmt.Sprintf("role limit %s %s=%d", shell.Quote(l.Role), l.Kind, 2*l.Value)
+		if l.Prefix != "" {
+			raise += " --prefix=" + shell.Quote(l.Prefix)
+		}
+		advice := remedy.New("reduce the role's usage, or raise the limit, as with ", remedy.Kvctl(raise))
+		if l.Kind == usage.History {
+			advice = remedy.New("compact (", compaction(), "), or raise quota-backend-bytes")
+		}
+		r.add(Warning, fmt.Sprintf("role %s has used %d of its limit %s", l.Role, l.Used, l.Limit),
+			advice, "; ", remedy.Kvctl("top --users"), " shows the rejected requests")
+	}
 }
 
 // checkIndex reports an index that is near its quota. Each member derives that quota from its own
 // memory limit, but one member that reaches it stops writes in the whole cluster.
 func (e *examination) checkIndex(r *report, m *Member) {
-	if m.metrics == nil || m.metrics.indexQuota == 0 {
+	if m.facts == nil || m.facts.IndexQuota == 0 {
 		return
 	}
-	used := m.metrics.indexBytes
-	quota := m.metrics.indexQuota
+	used := float64(m.facts.IndexBytes)
+	quota := float64(m.facts.IndexQuota)
 	if used/quota > quotaWarning {
 		r.add(quotaSeverity(used/quota), fmt.Sprintf("%s's index uses %s of its %s memory quota",
 			m.Label(), humanize.Bytes(uint64(used)), humanize.Bytes(uint64(quota))),
-			"the cluster rejects all writes when a voter reaches this quota. Raise the member's memory limit or quota-index-bytes, "+
-				"or delete at most a fifth of the keys at a time and compact (kvctl compaction)").
+			"the cluster rejects all writes when a voter reaches this quota", then, "Raise the member's memory limit or quota-index-bytes, "+
+				"or delete at most a fifth of the keys at a time and compact (", compaction(), ")").
 			dueTo(e.alarmCause(pb.AlarmType_NOSPACE))
 	}
 }
@@ -122,19 +154,18 @@ func (e *examination) checkCompaction(r *report) {
 		if past := now - compacted; past > historyWarning {
 			r.add(Warning, fmt.Sprintf("%s revisions of history have not been compacted", humanize.Comma(past)),
 				"set auto-compaction-mode and auto-compaction-retention, "+
-					"or run `kvctl compaction <revision>` regularly (the Kubernetes API server compacts automatically)")
+					"or run ", compaction(), " regularly (the Kubernetes API server compacts automatically)")
 		} else {
-			r.add(OK, fmt.Sprintf("revisions %d to %d are retained", max(compacted, 1), now), "")
+			r.add(OK, fmt.Sprintf("revisions %d to %d are retained", max(compacted, 1), now))
 		}
 		return
 	}
 }
 
 func (e *examination) checkData(r *report) {
-	e.checkCompactionHashes(r)
-	replace := "treat the data that most voters share as correct, unless it lacks data that you restored, " +
-		"or one of them has just received it from another. If no such group exists, stop all writes. " +
-		"To replace each incorrect member, " + e.replacementOfVoter()
+	replace := remedy.New("treat the data that most voters share as correct, unless it lacks data that you restored, ",
+		"or one of them has just received it from another", then, "If no such group exists, stop all writes",
+		then, "To replace each incorrect member, ", e.replacementOfVoter())
 	if a, b, found := e.diverged(); found {
 		r.add(Problem,
 			fmt.Sprintf("the members' data differs: at Raft index %d, %s is at revision %d, but at index %d, %s is at revision %d",
@@ -148,6 +179,9 @@ func (e *examination) checkData(r *report) {
 		h, ok := e.hashes[m.GetID()]
 		switch {
 		case !ok, IsLearnerRejection(h.err): // learners do not serve HashKV
+		case h.isPeerPortClosed:
+			r.add(Note, m.Label()+"'s data was not compared, because its peer port is unreachable", "run the check again when it is reachable").
+				dueTo(cause{check: "network"})
 		case h.err != nil:
 			r.add(Note, fmt.Sprintf("%s's data was not compared: %s", m.Label(), Reason(h.err)), e.adviceForError(h.err)).
 				dueTo(e.causeAt(m))
@@ -164,18 +198,9 @@ func (e *examination) checkData(r *report) {
 	case conflict != nil:
 		r.add(Problem, "the members' data differs: "+strings.Join(conflict, " versus "), replace).dueTo(e.alarmCause(pb.AlarmType_CORRUPT))
 	case compared > 1 && len(groups) == 1:
-		r.add(OK, fmt.Sprintf("%d members have identical data", compared), "")
+		r.add(OK, fmt.Sprintf("%d members have identical data", compared))
 	case compared > 1:
 		r.add(Note, "the data could not be compared because a compaction is in progress, or no write has followed the last one",
 			"run the check again after the next write")
-	}
-}
-
-// checkCompactionHashes reports the members that the leader cannot compare after compactions.
-func (e *examination) checkCompactionHashes(r *report) {
-	for _, m := range e.Members {
-		if s, found := m.symptom(symptom.HashesMissing); found {
-			r.add(Warning, m.Label()+": "+s.Text, symptom.HashesMissingRemedy).about(m)
-		}
 	}
 }

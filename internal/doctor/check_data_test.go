@@ -7,8 +7,6 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-
-	"kvd/internal/health/notice"
 )
 
 func TestLearnerWithoutAHashIsNotReported(t *testing.T) {
@@ -34,7 +32,7 @@ func TestEtcdsHashOfACompactedEmptyKeyspaceIsNotCompared(t *testing.T) {
 		e := healthyExamination(3)
 		e.emptyKeyspace, e.hashes[3].Hash = true, 8
 		for _, m := range e.Members[:c.kvd] {
-			m.metrics.kvdVersion = "2.0.0"
+			m.facts.Version = "2.0.0"
 		}
 		for _, h := range e.hashes {
 			h.CompactRevision = c.compacted
@@ -47,7 +45,6 @@ func TestEtcdsHashOfACompactedEmptyKeyspaceIsNotCompared(t *testing.T) {
 }
 
 func TestPromotionIsNotAdvisedForAPossiblyCorruptLearner(t *testing.T) {
-	blocked := notice.Notice{Mechanism: notice.Promotion, State: notice.Blocked, Text: "the data differs"}
 	for name, c := range map[string]struct {
 		alarms  []*pb.AlarmMember
 		errors  []string
@@ -55,11 +52,11 @@ func TestPromotionIsNotAdvisedForAPossiblyCorruptLearner(t *testing.T) {
 	}{
 		"intact":  {promote: true},
 		"alarmed": {alarms: []*pb.AlarmMember{{MemberID: 3, Alarm: pb.AlarmType_CORRUPT}}},
-		"blocked": {errors: []string{blocked.StatusError()}},
+		"blocked": {errors: []string{"kvd notice: blocked: promotion: the data differs"}},
 	} {
 		e := healthyExamination(3)
 		e.Alarms, e.Members[2].IsLearner, e.Members[2].Status.Errors = c.alarms, true, c.errors
-		if remedy := findingsOf(e.checkMembers)[0].Remedy; strings.Contains(remedy, "member promote") != c.promote {
+		if remedy := plain(findingsOf(e.checkMembers)[0].Remedy); strings.Contains(remedy, "member promote") != c.promote {
 			t.Errorf("%s: the remedy is %q", name, remedy)
 		}
 	}
@@ -70,8 +67,8 @@ func TestReplacingOneOfTwoVotersRequiresARecovery(t *testing.T) {
 		e := healthyExamination(size)
 		e.Alarms, e.hashes[2].Hash = []*pb.AlarmMember{{Alarm: pb.AlarmType_CORRUPT}}, 8
 		for _, f := range []Finding{findingsOf(e.checkAlarms)[0], findingsOf(e.checkData)[0]} {
-			if strings.Contains(f.Remedy, "kvd cluster recover") != want {
-				t.Errorf("with %d voters, the remedy is %q", size, f.Remedy)
+			if strings.Contains(plain(f.Remedy), "kvd cluster recover") != want {
+				t.Errorf("with %d voters, the remedy is %q", size, plain(f.Remedy))
 			}
 		}
 	}

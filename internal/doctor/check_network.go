@@ -8,17 +8,19 @@ import (
 	"slices"
 	"strings"
 
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
+	"kvd/internal/health/remedy"
 	"kvd/internal/state/quorum"
 	"kvd/internal/transport/localhost"
 )
 
 // This file checks name resolution and the connections between members.
 
-const (
-	remedyResolve   = "check that DNS resolves the client URLs on this host (`getent hosts NAME`)"
-	remedyReconnect = "restore the connections between the members, and restart no member until then"
-)
+const remedyReconnect = "restore the connections between the members, and restart no member until then"
+
+func resolve() remedy.Remedy {
+	return remedy.New("check that DNS resolves the client URLs on this host (", health.LookUp(), ")")
+}
 
 // linked reports whether two members are connected, as far as they tell.
 func linked(a, b *Member) bool {
@@ -54,14 +56,12 @@ func (c *Cluster) checkDNS(r *report) {
 	if len(affected) == 0 || c.onlyDownMembersUnresolved() {
 		return
 	}
-	severity := Warning
+	row := c.row(affected[0].failedLookups())
 	isDisconnected := func(m *Member) bool { return c.missingConnections(m) > 0 }
 	if c.Leader() == nil || slices.ContainsFunc(affected, isDisconnected) {
-		severity = Problem
+		row.Severity = Problem
 	}
-	r.add(severity, describeLookups(affected),
-		"on each affected host, check the name server and the records (`getent hosts NAME`), or add the names to /etc/hosts. "+
-			"Open connections keep working, so do not restart a running member until the names resolve")
+	r.add(row.Severity, describeLookups(affected), row.Remedy)
 }
 
 // checkNamesOfDownMembers reports the failed lookups that checkDNS leaves out. They are more likely a
@@ -69,41 +69,37 @@ func (c *Cluster) checkDNS(r *report) {
 func (c *Cluster) checkNamesOfDownMembers(r *report) {
 	if c.onlyDownMembersUnresolved() {
 		r.add(Warning, describeLookups(c.filter((*Member).cannotResolve)),
-			"these names belong to members that are down, and may resolve only while they run. If the members are running, "+
-				"DNS may be the cause: check the name server and the records (`getent hosts NAME`)")
+			"these names belong to members that are down, and may resolve only while they run",
+			then, "If the members are running, DNS may be the cause: check the name server and the records (", health.LookUp(), ")")
 	}
 }
 
 // onlyDownMembersUnresolved reports whether lookups fail, but only for members that are down.
 func (c *Cluster) onlyDownMembersUnresolved() bool {
-	var words []string
+	var hosts []string
 	for _, m := range c.Members {
-		words = append(words, strings.Fields(strings.ReplaceAll(m.failedLookups(), ",", " "))...)
+		hosts = append(hosts, strings.Split(m.failedLookups().Args["hosts"], health.ListSeparator)...)
 	}
 	unresolved := c.filter(func(m *Member) bool {
 		return slices.ContainsFunc(m.GetPeerURLs(), func(text string) bool {
 			u, err := url.Parse(text)
-			return err == nil && slices.Contains(words, u.Hostname())
+			return err == nil && u.Hostname() != "" && slices.Contains(hosts, u.Hostname())
 		})
 	})
 	return len(unresolved) > 0 && !slices.ContainsFunc(unresolved, func(m *Member) bool { return m.Up() || m.obscured })
 }
 
 func describeLookups(affected []*Member) string {
-	found := affected[0].Label() + ": " + affected[0].failedLookups()
+	found := affected[0].Label() + ": " + affected[0].failedLookups().Text
 	if len(affected) > 1 {
 		found += "; lookups also fail on " + Names(affected[1:])
 	}
 	return found
 }
 
-// failedLookups returns the text in which the member lists the names that it cannot resolve, or "".
-func (m *Member) failedLookups() string {
-	s, _ := m.symptom(symptom.PeerUnresolved)
-	return s.Text
-}
+func (m *Member) failedLookups() health.Problem { return m.problem(health.PeerUnresolved) }
 
-func (m *Member) cannotResolve() bool { return m.Symptoms().Has(symptom.PeerUnresolved) }
+func (m *Member) cannotResolve() bool { return m.Problems().Has(health.PeerUnresolved) }
 
 // causeOfFailedDials returns the DNS finding if it concerns one of the members, and otherwise the zero cause.
 func causeOfFailedDials(members ...*Member) cause {
@@ -115,13 +111,13 @@ func causeOfFailedDials(members ...*Member) cause {
 
 // inspectDials returns what to check if connections to the members fail although their ports are open.
 // It names DNS for any host name, because etcd members do not report failed lookups.
-func inspectDials(members ...*Member) string {
+func inspectDials(members ...*Member) remedy.Remedy {
 	for _, m := range members {
 		if slices.ContainsFunc(m.GetPeerURLs(), needsDNS) {
-			return "Check that DNS resolves the names on every host (`getent hosts NAME`). " + inspectHandshake
+			return remedy.New("Check that DNS resolves the names on every host (", health.LookUp(), ")", then, health.InspectHandshake())
 		}
 	}
-	return inspectHandshake
+	return health.InspectHandshake()
 }
 
 // needsDNS reports whether a URL has a host name that must be resolved.
@@ -134,12 +130,7 @@ func needsDNS(text string) bool {
 	return err != nil
 }
 
-// inspectHandshake names the causes of a failed connection to an open port. A TLS handshake has
-// large packets, so a wrong MTU blocks it.
-const inspectHandshake = "If connections are allowed, check `journalctl -u kvd` for rejected certificates, " +
-	"and check for a wrong MTU (" + testMTU + ")"
-
-func (c *Cluster) checkNetwork(r *report) {
+func (c *Cluster) checkLinks(r *report) {
 	up := c.up()
 	pairs := c.Disconnected()
 	if len(up) > 2 && len(pairs) == len(up)*(len(up)-1)/2 {
@@ -148,41 +139,38 @@ func (c *Cluster) checkNetwork(r *report) {
 			urls = append(urls, m.GetPeerURLs()...)
 		}
 		r.add(Problem, "no member can reach another member's peer URL: "+strings.Join(urls, ", "),
-			"open those ports between the hosts. "+inspectDials(up...)+
-				". If the hosts' addresses have changed, see \"Change addresses\" in docs/guides/cluster-membership.md").
+			"open those ports between the hosts", then, inspectDials(up...),
+			then, "If the hosts' addresses have changed, see \"Change addresses\" in docs/guides/cluster-membership.md").
 			dueTo(causeOfFailedDials(up...))
 		return
 	}
 	for _, m := range up {
 		if len(up) > 2 && c.missingConnections(m) == len(up)-1 {
 			r.add(Problem, m.Label()+" is partitioned from all other members",
-				fmt.Sprintf("allow connections to %s, and from that host to the other members' peer URLs. %s",
-					strings.Join(m.GetPeerURLs(), ","), inspectDials(up...))).
+				"allow connections to ", m.peerURLs(), ", and from that host to the other members' peer URLs", then, inspectDials(up...)).
 				about(m).dueTo(cmp.Or(causeOfFailedDials(m), cause{"certificates", m.GetID()}))
 		}
 	}
 	for _, p := range pairs {
 		r.add(Problem, fmt.Sprintf("%s and %s cannot reach each other", p[0].Label(), p[1].Label()),
-			fmt.Sprintf("allow connections to %s and %s between the two hosts, in both directions. %s",
-				strings.Join(p[0].GetPeerURLs(), ","), strings.Join(p[1].GetPeerURLs(), ","), inspectDials(p[:]...))).
+			"allow connections to ", p[0].peerURLs(), " and ", p[1].peerURLs(), " between the two hosts, in both directions",
+			then, inspectDials(p[:]...)).
 			dueTo(cmp.Or(causeOfFailedDials(p[:]...), c.causeOfDisconnection(p)))
 	}
-	c.reportFailingDials(r)
-	if reporting := c.filter(func(m *Member) bool { return m.metrics != nil }); len(reporting) > 1 {
+	if reporting := c.filter(func(m *Member) bool { return m.facts != nil }); len(reporting) > 1 {
 		r.passIfEmpty(fmt.Sprintf("%d members can reach each other", len(reporting)))
 	}
 }
 
-// reportFailingDials reports the members whose connections would not come back after a restart.
-func (c *Cluster) reportFailingDials(r *report) {
-	for _, m := range c.withSymptom(symptom.PeerDialsFail) {
-		s, _ := m.symptom(symptom.PeerDialsFail)
-		severity := Problem
-		if m.cannotResolve() { // checkDNS decides how serious that is.
-			severity = Warning
-		}
-		r.add(severity, m.Label()+": "+s.Text,
-			"restart no member until new connections work. Check the firewall and any proxy between the hosts. "+inspectHandshake).
-			dueTo(causeOfFailedDials(m))
+// checkNetwork also reports the peer ports that this host has failed to reach. The members need a few seconds to
+// notice that their connections have gone silent.
+func (e *examination) checkNetwork(r *report) {
+	e.checkLinks(r)
+	if len(r.findings) > 0 {
+		return
+	}
+	for _, m := range e.filter(func(m *Member) bool { return e.hashes[m.GetID()].isPeerPortClosed }) {
+		r.add(Warning, fmt.Sprintf("this host cannot reach %s at %s: %s", m.Label(), m.peerURLs(), Reason(e.hashes[m.GetID()].err)),
+			"check the firewall, and allow connections to that peer URL from every member's host", then, inspectDials(m))
 	}
 }

@@ -6,7 +6,8 @@ import (
 
 	"github.com/dustin/go-humanize"
 
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
+	"kvd/internal/health/remedy"
 	"kvd/internal/state/quorum"
 )
 
@@ -24,10 +25,10 @@ func (e *examination) checkQuorum(r *report) {
 	margin := e.quorumMargin()
 	switch {
 	case e.obscured:
-		r.add(OK, "the cluster has quorum: a request through the Raft log succeeded", "")
+		r.add(OK, "the cluster has quorum: a request through the Raft log succeeded")
 		return
 	case e.quorumUnknown():
-		r.add(Problem, e.describeUnknownQuorum(), "run `kvctl doctor` on another member's host before you change anything")
+		r.add(Problem, e.describeUnknownQuorum(), "run ", remedy.Command("kvctl doctor"), " on another member's host before you change anything")
 		return
 	case e.losingQuorum():
 		r.add(Problem, "writes still succeed, but quorum depends on a member that will soon stop accepting them",
@@ -39,22 +40,23 @@ func (e *examination) checkQuorum(r *report) {
 		if up < quorum.Size(voters) {
 			f.essential = true
 			f.Found += partitionCaveat(e.Members)
-			f.Remedy = "start the members that are down; the cluster recovers as soon as it has quorum. " +
-				"Only if too many members are permanently lost, run 'kvd cluster recover' on a surviving host"
+			f.Remedy = remedy.New("start the members that are down; the cluster recovers as soon as it has quorum",
+				then, "Only if too many members are permanently lost, run ", recovery(), " on a surviving host")
 		}
 		f.dueTo(e.causeOfLostVoter())
 		return
 	case e.partitioned() && len(e.obscuredVoters()) == 0:
 		r.add(Problem, e.capacity()+", but none is connected to a quorum", remedyReconnect).dueTo(cause{check: "network"})
 		return
-	case len(e.withSymptom(symptom.VoterMissing)) > 0: // The number of voters is about to change.
-		e.reportMissingVoter(r)
+	case len(e.withProblem(health.VoterMissing)) > 0: // The number of voters is about to change.
+		p := e.withProblem(health.VoterMissing)[0].problem(health.VoterMissing)
+		r.add(e.row(p).Severity, "a voter is missing, so "+p.Text, e.row(p).Remedy)
 	case voters == 1:
-		remedy := "add two members with `kvctl member add`"
+		advice := remedy.New("add two members with ", remedy.Kvctl("member add"))
 		if e.HasBuiltinCA() {
-			remedy = "add two members: run `kvctl cluster invite --uses=2`, then `echo TOKEN | kvd cluster join -` on each new host"
+			advice = remedy.New("add two members: ", join(" --uses=2"), " on each new host")
 		}
-		r.add(Warning, "the cluster has only one voter, which is a single point of failure", remedy)
+		r.add(Warning, "the cluster has only one voter, which is a single point of failure", advice)
 	case voters%2 == 0:
 		r.add(Warning, fmt.Sprintf("%d voters tolerate no more failures than %d", voters, voters-1),
 			"add or remove a member so that the number of voters is odd")
@@ -76,29 +78,15 @@ func (e *examination) checkQuorum(r *report) {
 	}
 }
 
-func (e *examination) reportMissingVoter(r *report) {
-	s, _ := e.withSymptom(symptom.VoterMissing)[0].symptom(symptom.VoterMissing)
-	r.add(Problem, "a voter is missing, so "+s.Text,
-		"stop or replace no other member until the new one votes; on its host, `systemctl status kvd` shows its progress")
-}
-
 func (e *examination) checkLeader(r *report) {
-	for _, m := range e.Members {
-		if s, found := m.symptom(symptom.FrequentElections); found {
-			r.add(Warning, m.Label()+": "+s.Text,
-				"unless you are restarting members or moving the leader, "+
-					"see \"Frequent leader elections\" in docs/guides/performance-tuning.md")
-			break // All members see the same elections.
-		}
-	}
 	leader := e.Leader()
 	if leader == nil && (e.obscured || e.quorumUnknown()) {
 		return
 	}
 	if leader == nil {
 		r.add(Problem, "the cluster has no leader"+partitionCaveat(e.Members),
-			"a quorum of voters must be up and able to reach each other's peer URLs. "+
-				"If elections keep failing, check the network and the disks").
+			"a quorum of voters must be up and able to reach each other's peer URLs",
+			then, "If elections keep failing, check the network and the disks").
 			dueTo(e.causeOfNoLeader())
 		return
 	}
@@ -110,7 +98,7 @@ func (e *examination) checkLeader(r *report) {
 					m.Label(), e.NameOf(m.Status.GetLeader()), leader.Label())
 			}
 			r.add(Warning, found,
-				"run the check again. If the finding persists, the member cannot reach the other members' peer URLs").
+				"run the check again", then, "If the finding persists, the member cannot reach the other members' peer URLs").
 				dueTo(e.ownCause(m))
 		}
 	}
@@ -127,8 +115,8 @@ func (e *examination) checkLag(r *report) {
 		worst = max(worst, n)
 		if n > lagWarning {
 			r.add(Warning, fmt.Sprintf("%s is %s log entries behind the leader", m.Label(), humanize.Comma(int64(n))),
-				"the member has a slow disk or network, or is catching up after downtime. "+
-					"If the lag does not shrink (`kvctl status --watch`), check its disk first").
+				"the member has a slow disk or network, or is catching up after downtime",
+				then, "If the lag does not shrink (", remedy.Kvctl("status --watch"), "), check its disk first").
 				dueTo(e.ownCause(m))
 		}
 	}
@@ -145,7 +133,7 @@ func (e *examination) checkLatency(r *report) {
 		case !ok:
 		case read.err != nil:
 			r.add(Problem, fmt.Sprintf("%s cannot serve linearizable reads: %s", m.Label(), Reason(read.err)),
-				"linearizable reads require a leader that is connected to a quorum; "+e.adviceForError(read.err)).
+				"linearizable reads require a leader that is connected to a quorum; ", e.adviceForError(read.err)).
 				dueTo(e.causeAt(m))
 		case read.took > slowRead:
 			r.add(Warning, fmt.Sprintf("a linearizable read on %s takes %s", m.Label(), read.took.Round(time.Millisecond)),
@@ -164,8 +152,8 @@ func (e *examination) checkWrites(r *report) {
 	switch {
 	case e.logUnresponsive():
 		r.add(Problem, "a request through the Raft log got no response, so writes fail: "+Reason(e.AlarmsErr),
-			"check the members' disks. On the leader, "+inspectPath).dueTo(e.causeOfFailedWrite())
+			"check the members' disks", then, "On the leader, ", health.InspectPath()).dueTo(e.causeOfFailedWrite())
 	case e.AlarmsErr == nil && !e.passive:
-		r.add(OK, "a request through the Raft log succeeds", "")
+		r.add(OK, "a request through the Raft log succeeds")
 	}
 }

@@ -10,7 +10,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/health/symptom"
+	"kvd/internal/health/remedy"
 )
 
 // This file checks the members' settings, and that all members have the same member list.
@@ -65,11 +65,10 @@ func formatMemberList(members []*pb.Member) string {
 func (e *examination) checkMemberLists(r *report) {
 	if groups := e.groupBy(func(m *Member) string { return e.lists[m.GetID()] }); len(groups) > 1 {
 		r.add(Problem, "the member lists differ: "+strings.Join(groups, "; "),
-			"do not start or promote a member that is missing from a list, "+
-				"because the members that do not list it would exit. "+
-				"Remove it through a member that lists it (`kvctl member remove ID --endpoints URL`), "+
-				"and set the same max-learners on all members. "+
-				"If the lists still differ, replace each member in the minority: "+e.replacement())
+			"do not start or promote a member that is missing from a list, because the members that do not list it would exit",
+			then, "Remove it through a member that lists it (", remedy.KvctlAt("URL", "member remove ID"),
+			"), and set the same max-learners on all members",
+			then, "If the lists still differ, replace each member in the minority: ", e.replacement())
 	}
 }
 
@@ -86,7 +85,7 @@ func (e *examination) checkSettings(r *report) {
 				"set the same "+name+" on all members, and restart the changed members one at a time")
 		}
 	}
-	unreported := slices.IndexFunc(e.up(), func(m *Member) bool { return m.metrics != nil && len(m.metrics.settings) == 0 })
+	unreported := slices.IndexFunc(e.up(), func(m *Member) bool { return m.facts != nil && len(m.facts.Settings) == 0 })
 	custom := slices.ContainsFunc(e.up(), func(m *Member) bool {
 		n := settings[m.GetID()]["max-learners"]
 		return n != "" && n != "1"
@@ -97,22 +96,10 @@ func (e *examination) checkSettings(r *report) {
 	}
 }
 
-// checkImageDefaults reports containers whose settings rely on the defaults of another image.
-func (e *examination) checkImageDefaults(r *report) {
-	for _, m := range e.Members {
-		for _, s := range m.Symptoms() {
-			if s.Kind == symptom.VolumeUnused || s.Kind == symptom.LoopbackOnly {
-				found, remedy, _ := strings.Cut(s.Text, "; ")
-				r.add(Warning, m.Label()+": "+found, remedy).about(m)
-			}
-		}
-	}
-}
-
 // settings returns the settings that a member reports. etcd reports only the quota.
 func (m *Member) settings() map[string]string {
-	if m.metrics != nil && len(m.metrics.settings) > 0 {
-		return m.metrics.settings
+	if m.facts != nil && len(m.facts.Settings) > 0 {
+		return m.facts.Settings
 	}
 	if quota := m.Status.GetDbSizeQuota(); quota > 0 {
 		return map[string]string{"quota-backend-bytes": strconv.FormatInt(quota, 10)}

@@ -10,7 +10,7 @@ func TestDifferencesBetweenMembersAreReported(t *testing.T) {
 	limits := func(values ...string) func(*examination) {
 		return func(e *examination) {
 			for i, v := range values {
-				e.Members[i].metrics.settings = map[string]string{"max-learners": v}
+				e.Members[i].facts.Settings = map[string]string{"max-learners": v}
 			}
 		}
 	}

@@ -8,7 +8,7 @@ import (
 	"github.com/coreos/go-semver/semver"
 
 	"kvd/internal/base/etcdversion"
-	"kvd/internal/health/symptom"
+	"kvd/internal/health/remedy"
 	"kvd/internal/replica/rolling"
 )
 
@@ -21,7 +21,7 @@ func (e *examination) checkVersions(r *report) {
 	for _, m := range e.up() {
 		if d := m.Status.GetDowngradeInfo(); d.GetEnabled() {
 			r.add(Note, "a downgrade to "+d.GetTargetVersion()+" is in progress",
-				"replace the binary on one member at a time, or cancel the downgrade with `kvctl downgrade cancel`")
+				"replace the binary on one member at a time, or cancel the downgrade with ", remedy.Kvctl("downgrade cancel"))
 			return
 		}
 		products[m.Product()] = true
@@ -36,8 +36,8 @@ func (e *examination) checkVersions(r *report) {
 	switch {
 	case len(products) == 0:
 	case len(products) == 1:
-		r.add(OK, "all members run "+e.Products(), "")
-	case len(products) == 2 && len(apis) == 1 && slices.ContainsFunc(e.up(), func(m *Member) bool { return m.metrics == nil }):
+		r.add(OK, "all members run "+e.Products())
+	case len(products) == 2 && len(apis) == 1 && slices.ContainsFunc(e.up(), func(m *Member) bool { return m.facts == nil }):
 		r.add(Note, "not all members reported whether they run etcd or kvd ("+e.Products()+")",
 			"check that their /metrics endpoints respond")
 	case len(products) == 2 && len(kvds) == 1 && len(apis) == 1:
@@ -59,7 +59,7 @@ func (e *examination) checkSupportedVersions(r *report) {
 	var tooOld []*Member
 	severity := Warning
 	for _, m := range e.filter((*Member).isKvd) {
-		version, err := semver.NewVersion(m.metrics.kvdVersion)
+		version, err := semver.NewVersion(m.facts.Version)
 		switch {
 		case err != nil: // A custom build can have any version.
 		case version.LessThan(oldest):
@@ -86,7 +86,7 @@ func (e *examination) checkTxnPermissions(r *report) {
 			"which applies transactions that newer members reject for lack of permission, so the members' data can diverge",
 			m.Label(), m.Status.GetVersion()),
 			"upgrade the member to etcd 3.5.30, 3.6.11 or later, or replace it with kvd; "+
-				"then run `kvctl doctor` as a user with the root role, which compares the data")
+				"then run ", remedy.Kvctl("doctor"), " as a user with the root role, which compares the data")
 	}
 }
 
@@ -94,40 +94,31 @@ func (e *examination) checkTxnPermissions(r *report) {
 func (e *examination) checkHeldVersion(r *report) {
 	version := ""
 	for _, m := range e.Members {
-		if !m.Up() || !m.isKvd() || !etcdversion.Held(m.metrics.cluster) || m.Status.GetDowngradeInfo().GetEnabled() {
+		if !m.Up() || !m.isKvd() || !etcdversion.Held(m.facts.ClusterVersion) || m.Status.GetDowngradeInfo().GetEnabled() {
 			return
 		}
-		version = m.metrics.cluster
+		version = m.facts.ClusterVersion
 	}
 	if version != "" {
 		r.add(Note, "the cluster version is held at "+version+", so that the members can return to etcd "+version,
-			"when you no longer need that rollback, run `kvctl cluster raise-version`")
+			"when you no longer need that rollback, run ", remedy.Kvctl("cluster raise-version"))
 	}
 }
 
-// checkRestarts reports members that would not start again, and pending restarts, which a package upgrade
-// or an operator has requested.
+// checkRestarts reports pending restarts, which a package upgrade or an operator has requested.
 func (e *examination) checkRestarts(r *report) {
 	for _, m := range e.up() {
-		if s, failed := m.symptom(symptom.CheckFailed); failed {
-			r.add(Problem, m.Label()+": "+s.Text, "before you restart the member or its host, fix the errors "+
-				"that `journalctl -u kvd` and `kvd config check --unit` report there")
-		}
-		// This is only a warning, because the operator may have shrunk the cluster on purpose.
-		if s, blocked := m.symptom(symptom.RestartBlocked); blocked {
-			r.add(Warning, m.Label()+": "+s.Text, "resolve this before you stop or upgrade a voter")
-		}
-		if m.metrics == nil || m.metrics.restart.Reason == "" {
+		if m.facts == nil || m.facts.RestartReason == "" {
 			continue
 		}
-		found := m.Label() + " has a restart pending, and is waiting for " + m.metrics.restart.Detail
-		switch m.metrics.restart.Reason {
+		found := m.Label() + " has a restart pending, and is waiting for " + m.facts.RestartDetail
+		switch rolling.Reason(m.facts.RestartReason) {
 		case rolling.ForLock, rolling.ForStop:
 			r.add(Note, found, "no action is needed; members restart one at a time")
 		case rolling.ForCheck, rolling.ForSystemd:
 			r.add(Warning, found,
-				"on the member's host, fix the errors that `journalctl -u kvd` and `kvd config check --unit` report; "+
-					"the member then restarts automatically")
+				"on the member's host, fix the errors that ", remedy.Logs(), " and ", remedy.ConfigCheck(), " report; ",
+				"the member then restarts automatically")
 		default:
 			r.add(Warning, found, "resolve the findings about members and alarms; the member then restarts automatically")
 		}

@@ -9,7 +9,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 )
 
 // Cluster is the result of a survey: the state that each member reported, all at about the same
@@ -25,6 +25,8 @@ type Cluster struct {
 	AuthErr   error
 
 	staleEndpoints []string // configured endpoints that have not responded, and that no member advertises
+
+	table func(health.Args) health.Rows // nil for health.Table
 
 	passive bool // no request was sent through the Raft log
 	// obscured means that a request through the Raft log succeeded, so the cluster has quorum,
@@ -47,13 +49,23 @@ func (c *Cluster) filter(keep func(*Member) bool) []*Member {
 	return slices.DeleteFunc(slices.Clone(c.Members), func(m *Member) bool { return !keep(m) })
 }
 
-func (c *Cluster) withSymptom(kind symptom.Kind) []*Member {
-	return c.filter(func(m *Member) bool { return m.Symptoms().Has(kind) })
+// row returns the row of the table of problems for p.
+func (c *Cluster) row(p health.Problem) health.Row { return c.rows(p.Args).Row(p.Code) }
+
+func (c *Cluster) rows(args health.Args) health.Rows {
+	if c.table == nil {
+		return health.Table(args)
+	}
+	return c.table(args)
+}
+
+func (c *Cluster) withProblem(code health.Code) []*Member {
+	return c.filter(func(m *Member) bool { return m.Problems().Has(code) })
 }
 
 // HasBuiltinCA reports whether the cluster uses the built-in CA.
 func (c *Cluster) HasBuiltinCA() bool {
-	return slices.ContainsFunc(c.Members, func(m *Member) bool { return m.metrics != nil && m.metrics.hasBuiltinCA })
+	return slices.ContainsFunc(c.Members, func(m *Member) bool { return m.facts != nil && m.facts.HasBuiltinCA })
 }
 
 // Leader returns the leader of the latest term, or nil.
@@ -100,24 +112,24 @@ func (c *Cluster) Revision() (newest int64) {
 // BackupsKnown reports whether a leader has reported its continuous backups, or that it has none.
 func (c *Cluster) BackupsKnown() bool {
 	leader := c.Leader()
-	return leader != nil && leader.metrics != nil
+	return leader != nil && leader.facts != nil
 }
 
 // Backups returns the continuous backups that the leader uploads.
-func (c *Cluster) Backups() []Backup {
+func (c *Cluster) Backups() []health.Backup {
 	if !c.BackupsKnown() {
 		return nil
 	}
-	return c.Leader().metrics.backups
+	return c.Leader().facts.Backups
 }
 
 // lastFault returns the most recent fault that any member detected at a target while it was the
 // leader.
 func (c *Cluster) lastFault(target string) (kind string, found time.Time) {
-	for _, m := range c.filter(func(m *Member) bool { return m.metrics != nil }) {
-		for _, b := range m.metrics.backups {
-			if b.Target == target && b.lastFound.After(found) {
-				kind, found = b.lastFault, b.lastFound
+	for _, m := range c.filter(func(m *Member) bool { return m.facts != nil }) {
+		for _, b := range m.facts.Backups {
+			if b.Target == target && b.LastFaultAt.After(found) {
+				kind, found = b.LastFault, b.LastFaultAt
 			}
 		}
 	}
@@ -129,7 +141,7 @@ func (c *Cluster) lastFault(target string) (kind string, found time.Time) {
 // other, because the network is not at fault then.
 func (c *Cluster) Disconnected() (pairs [][2]*Member) {
 	misses := func(m, other *Member) bool {
-		return m.metrics != nil && m.metrics.serverID == m.GetID() && !m.metrics.peers[other.GetID()]
+		return m.facts != nil && m.facts.Member == m.GetID() && !m.facts.Peers[other.GetID()]
 	}
 	up := c.up()
 	for i, a := range up {

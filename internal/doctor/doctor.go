@@ -10,15 +10,18 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
-	"net"
+	"maps"
 	"net/http"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"kvd/internal/health"
+	"kvd/internal/health/remedy"
+	"kvd/internal/limit/usage"
 )
 
 // Client defines how to connect and authenticate to the members. Its functions are called
@@ -46,25 +49,27 @@ type Client struct {
 	Anonymous func(endpoint string) bool
 	// SendToPeer, if set, sends a request to a peer port with a member's credentials.
 	SendToPeer func(url string, r *http.Request) (*http.Response, error)
+	// Usage, if set, returns the resource usage at a member.
+	Usage func(context.Context, *clientv3.Client) (usage.Report, error)
 }
 
 // Severity is how serious a finding is.
-type Severity string
+type Severity = health.Severity
 
 // The severities, in increasing order.
 const (
 	OK      Severity = "ok"
 	Note    Severity = "note"
-	Warning Severity = "warning"
-	Problem Severity = "problem"
+	Warning          = health.Warning
+	Problem          = health.Critical
 )
 
 // Finding is one result of a check. Every finding whose severity is not OK has a remedy.
 type Finding struct {
-	Severity Severity `json:"severity"`
-	Check    string   `json:"check"`
-	Found    string   `json:"found"`
-	Remedy   string   `json:"remedy,omitempty"` // commands are enclosed in backticks
+	Severity Severity      `json:"severity"`
+	Check    string        `json:"check"`
+	Found    string        `json:"found"`
+	Remedy   remedy.Remedy `json:"-"` // The caller renders it for its reader's shell.
 	// CausedBy is set if the finding is a consequence of another one. The root cause is the closest
 	// preceding finding without CausedBy, and the value is the name of that finding's check.
 	CausedBy string `json:"caused_by,omitempty"`
@@ -74,26 +79,30 @@ type Finding struct {
 	essential bool // show the remedy even if the root cause is known
 }
 
-// PlainRemedy returns the remedy without the backticks around commands.
-func (f Finding) PlainRemedy() string { return strings.ReplaceAll(f.Remedy, "`", "") }
-
 // report collects the findings of one check.
 type report struct {
 	check    string
 	findings []Finding
+	passed   string
 }
 
-// add appends a finding and returns a pointer to it, which is valid until the next call.
-func (r *report) add(s Severity, found, remedy string) *Finding {
-	r.findings = append(r.findings, Finding{Severity: s, Check: r.check, Found: found, Remedy: remedy})
+const then = remedy.Then
+
+// add appends a finding and returns a pointer to it, which is valid until the next call. advice holds the
+// arguments of remedy.New.
+func (r *report) add(s Severity, found string, advice ...any) *Finding {
+	r.findings = append(r.findings, Finding{Severity: s, Check: r.check, Found: found, Remedy: remedy.New(advice...)})
 	return &r.findings[len(r.findings)-1]
 }
 
-// passIfEmpty adds a passing finding if the check has reported nothing else.
-func (r *report) passIfEmpty(found string) {
-	if len(r.findings) == 0 {
-		r.add(OK, found, "")
+// passIfEmpty sets the passing finding, for the case that the check reports nothing else.
+func (r *report) passIfEmpty(found string) { r.passed = found }
+
+func (r *report) finish() []Finding {
+	if len(r.findings) == 0 && r.passed != "" {
+		r.add(OK, r.passed)
 	}
+	return r.findings
 }
 
 // Options selects the optional checks of Examine.
@@ -111,6 +120,7 @@ type examination struct {
 	lists          map[uint64]string // see memberLists
 	own            Validity          // of the client's own certificate
 	ownErr         error
+	limits         []usage.LimitUsage // nil unless the client may read them
 
 	emptyKeyspace bool // the hashes differ, and no key exists at their revision
 }
@@ -130,6 +140,10 @@ func Examine(ctx context.Context, c *Client, cluster *Cluster, o Options) []Find
 		e.emptyKeyspace = hashesDiffer(e.hashes) && keyspaceIsEmpty(ctx, c, working, e.hashes)
 		e.Cluster = cluster.withBlocked(e.hashes)
 	}
+	if c.Usage != nil && cluster.Auth.GetEnabled() {
+		reports := queryMembers(working, func(m *Member) usage.Report { return c.usageAt(ctx, m) })
+		e.limits = usage.SumLimits(slices.Collect(maps.Values(reports)))
+	}
 	if o.CertificateFile != "" {
 		e.own, e.ownErr = ReadValidity(o.CertificateFile)
 	}
@@ -137,20 +151,22 @@ func Examine(ctx context.Context, c *Client, cluster *Cluster, o Options) []Find
 }
 
 // diagnose runs all checks. Checks that find causes run before checks that find their consequences.
+// The problems that members report join the first entry for their check, which therefore needs no function.
 func (e *examination) diagnose() (all []Finding) {
+	seen := map[string]bool{}
 	for _, check := range []struct {
 		name string
 		run  func(*report)
 	}{
 		{"endpoints", e.checkEndpoints},
 		{"certificates", e.checkCertificates},
-		{"disks", e.checkDisks},
-		{"cpu", e.checkCPU},
+		{"disks", checkDisks},
+		{"cpu", nil},
 		{"dns", e.checkDNS},
 		{"members", e.checkMembers},
 		{"network", e.checkNetwork},
 		{"dns", e.checkNamesOfDownMembers},
-		{"replication", e.checkReplication},
+		{"replication", nil},
 		{"quorum", e.checkQuorum},
 		{"leader", e.checkLeader},
 		{"writes", e.checkWrites},
@@ -163,24 +179,30 @@ func (e *examination) diagnose() (all []Finding) {
 		{"versions", e.checkHeldVersion},
 		{"membership", e.checkMemberLists},
 		{"settings", e.checkSettings},
-		{"settings", e.checkImageDefaults},
 		{"restarts", e.checkRestarts},
 		{"alarms", e.checkAlarms},
 		{"space", e.checkSpace},
+		{"limits", e.checkLimits},
 		{"compaction", e.checkCompaction},
 		{"data", e.checkData},
 		{"backup", e.checkBackup},
 		{"latency", e.checkLatency},
-		{"watches", e.checkWatches},
+		{"watches", nil},
 		{"clocks", e.checkClocks},
 		{"authority", e.checkCA},
 		{"access", e.checkAccess},
-		{"audit", e.checkAuditLog},
+		{"audit", nil},
 		{"addresses", e.checkAddresses},
 	} {
 		r := report{check: check.name}
-		check.run(&r)
-		all = append(all, r.findings...)
+		if check.run != nil {
+			check.run(&r)
+		}
+		if !seen[check.name] {
+			e.reportProblems(&r)
+		}
+		seen[check.name] = true
+		all = append(all, r.finish()...)
 	}
 	return causesFirst(all)
 }
@@ -201,6 +223,23 @@ func queryMembers[T any](cluster *Cluster, query func(*Member) T) map[uint64]T {
 	}
 	queries.Wait()
 	return all
+}
+
+// usageAt returns an empty report on an error. The request needs the root role, and other checks report a member that does
+// not respond.
+func (c *Client) usageAt(ctx context.Context, m *Member) (report usage.Report) {
+	if !m.isKvd() {
+		return report
+	}
+	client, err := c.Dial(m.Endpoint)
+	if err != nil {
+		return report
+	}
+	defer client.Close()
+	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
+	defer cancel()
+	report, _ = c.Usage(ctx, client)
+	return report
 }
 
 // readTime is the latency of a linearizable read on a member. It is zero for a learner.
@@ -252,35 +291,4 @@ func IsPermission(err error) bool {
 // IsLearnerRejection reports whether a request was rejected because the member is a learner.
 func IsLearnerRejection(err error) bool {
 	return errors.Is(err, rpctypes.Error(rpctypes.ErrGRPCNotSupportedForLearner))
-}
-
-// Reason returns a short description of the cause of err.
-func Reason(err error) string {
-	text := err.Error()
-	if host := unresolvedHost(err); host != "" && !strings.Contains(text, "no such host") {
-		return "the DNS lookup of " + host + " failed"
-	}
-	for _, known := range []string{
-		"connection refused", "no such host", "no route to host", "i/o timeout",
-		"certificate signed by unknown authority", "certificate has expired",
-	} {
-		if strings.Contains(text, known) {
-			return known
-		}
-	}
-	if _, alert, found := strings.Cut(text, "remote error: tls: "); found {
-		return "the member rejected this client's TLS handshake: " + alert
-	}
-	if errors.Is(err, context.DeadlineExceeded) {
-		return "no response"
-	}
-	return text
-}
-
-// unresolvedHost returns the host name whose lookup failed with err, or "" for other errors.
-func unresolvedHost(err error) string {
-	if lookup, failed := errors.AsType[*net.DNSError](err); failed {
-		return lookup.Name
-	}
-	return ""
 }

@@ -14,8 +14,8 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"kvd/internal/health/notice"
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
+	"kvd/internal/health/remedy"
 	"kvd/internal/replica/rolling"
 	"kvd/internal/testkit"
 )
@@ -46,10 +46,10 @@ func healthyExamination(size int) *examination {
 			ClientCertificate: Validity{NotBefore: examined.Add(-65 * day), NotAfter: examined.Add(300 * day)},
 			PeerCertificate:   Validity{NotBefore: examined.Add(-165 * day), NotAfter: examined.Add(200 * day)},
 			position:          position{revision: 500, from: 899, to: 900},
-			metrics:           &metrics{serverID: id, peers: map[uint64]bool{}, backups: []Backup{{Target: "file:///b", Last: examined}}},
+			facts:             &facts{Facts: health.Facts{Member: id, Peers: map[uint64]bool{}, Backups: []health.Backup{{Target: "file:///b", Last: examined}}}},
 		})
 		for other := range size {
-			e.Members[i].metrics.peers[uint64(other+1)] = true
+			e.Members[i].facts.Peers[uint64(other+1)] = true
 		}
 		e.reads[id] = readTime{took: 2 * time.Millisecond}
 		e.hashes[id] = memberHash{HashKVResponse: &pb.HashKVResponse{Hash: 7, HashRevision: 500, CompactRevision: 100}}
@@ -61,15 +61,15 @@ func healthyExamination(size int) *examination {
 // members with the given IDs.
 func (e *examination) builtinCA(signers ...uint64) *examination {
 	for _, m := range e.Members {
-		m.metrics.kvdVersion, m.metrics.hasBuiltinCA, m.metrics.isSigner = "2.0.0", true, slices.Contains(signers, m.GetID())
-		m.metrics.reportsUses = true
+		m.facts.Version, m.facts.HasBuiltinCA, m.facts.IsSigner = "2.0.0", true, slices.Contains(signers, m.GetID())
+		m.facts.ReportsUses = true
 	}
 	return e
 }
 
 func (e *examination) down(i int, err error) {
 	m := e.Members[i]
-	m.Status, m.Err, m.metrics = nil, err, nil
+	m.Status, m.Err, m.facts = nil, err, nil
 	delete(e.reads, m.GetID())
 	delete(e.hashes, m.GetID())
 }
@@ -88,14 +88,14 @@ func TestHealthyClusterHasOnlyPassingFindings(t *testing.T) {
 	}
 }
 
-// checkStatusErrors skips every known kind of symptom, so a kind that no other check handles would be lost.
+// A problem whose row names no check of doctor would be lost.
 func TestEverySymptomBecomesAFinding(t *testing.T) {
 	const text = "the member's description"
-	for _, kind := range symptom.Kinds() {
+	for _, kind := range health.Codes() {
 		for i, role := range []string{"leader", "follower"} {
 			e := healthyExamination(3)
-			e.Members[i].Status.Errors = []string{symptom.Symptom{Kind: kind, Text: text + "; the member's remedy"}.StatusError()}
-			reports := func(f Finding) bool { return f.Severity != OK && strings.Contains(f.Found, text) && f.Remedy != "" }
+			e.send(t, i, health.Report{Problems: health.Problems{{Code: kind, Text: text}}})
+			reports := func(f Finding) bool { return f.Severity != OK && strings.Contains(f.Found, text) && len(f.Remedy) > 0 }
 			if !slices.ContainsFunc(e.diagnose(), reports) {
 				t.Errorf("no finding reports %s at the %s, with a remedy", kind, role)
 			}
@@ -105,7 +105,7 @@ func TestEverySymptomBecomesAFinding(t *testing.T) {
 
 func TestAClusterThatReportsSplitBrainIsNotHealthy(t *testing.T) {
 	e := healthyExamination(1)
-	e.Members[0].Status.Errors = []string{notice.Notice{Mechanism: notice.SplitBrain, State: notice.Blocked, Text: "stop kvd"}.StatusError()}
+	e.Members[0].Status.Errors = []string{"kvd notice: blocked: split-brain: stop kvd"}
 	if got := e.Health(); !strings.HasPrefix(got, "SEVERAL CLUSTERS") {
 		t.Errorf("the verdict is %q", got)
 	}
@@ -141,21 +141,20 @@ func TestEachProblemIsFoundWithItsRemedy(t *testing.T) {
 		{"none may fail", 3, func(e *examination) { e.down(2, errors.New("x")) }, Problem, "quorum", "one more failure loses quorum", "before any other work"},
 		{"no quorum", 3, func(e *examination) { e.down(1, errors.New("x")); e.down(2, errors.New("x")) }, Problem, "quorum", "1 of 3 voters is up, but quorum requires 2", "kvd cluster recover"},
 		{"a restart waits for quorum", 3, func(e *examination) {
-			e.Members[0].metrics.restart = rolling.Wait{Reason: rolling.ForQuorum, Detail: "a leader"}
+			e.Members[0].facts.RestartReason, e.Members[0].facts.RestartDetail = string(rolling.ForQuorum), "a leader"
 		}, Warning, "restarts", "m1 has a restart pending, and is waiting for a leader", "restarts automatically"},
 		{"a restart has failed its check", 3, func(e *examination) {
-			e.Members[0].metrics.restart = rolling.Wait{Reason: rolling.ForCheck, Detail: "a configuration"}
+			e.Members[0].facts.RestartReason, e.Members[0].facts.RestartDetail = string(rolling.ForCheck), "a configuration"
 		}, Warning, "restarts", "waiting for a configuration", "kvd config check --unit"},
 		{"the next start would fail", 3, func(e *examination) {
-			const output = "warning: a\nfault: kvd.toml:1:1: backup: invalid value \"a; \\\"b\": s3://key:secret@host is bad; fix it\nfault: c"
-			e.Members[0].Status.Errors = []string{symptom.FailedCheck(output).StatusError()}
-		}, Problem, "restarts", "check fails: kvd.toml:1:1: backup: invalid value …: … is bad", "before you restart"},
+			e.report(0, health.CheckFailed)
+		}, Problem, "restarts", "m1: check-failed", "before you restart"},
 		{"one member", 1, func(*examination) {}, Warning, "quorum", "only one voter", "member add"},
 		{"an even number", 4, func(*examination) {}, Warning, "quorum", "4 voters tolerate no more failures than 3", "odd"},
 		{"many members", 9, func(*examination) {}, Warning, "quorum", "9 voters", "five"},
 		{"an unstarted member", 3, func(e *examination) { e.down(1, errors.New("x")); e.Members[1].Name = "" }, Warning, "members", "never started", "kvctl member remove 2"},
-		{"a member that cannot catch up", 3, func(e *examination) { e.down(1, cannotWriteError{symptom.NotReceiving}) }, Problem, "members", "m2: the member is running", "MTU"},
-		{"a slow leader", 3, func(e *examination) { e.report(0, symptom.WALOutlier) }, Problem, "disks", "m1", "The member is the leader"},
+		{"a member that cannot catch up", 3, func(e *examination) { e.down(1, cannotWriteError{health.NotReceiving}) }, Problem, "members", "m2: the member is running", "MTU"},
+		{"a slow leader", 3, func(e *examination) { e.report(0, health.WALOutlier) }, Problem, "disks", "m1", "The member is the leader"},
 		{"a learner", 3, func(e *examination) { e.Members[2].IsLearner = true }, Note, "members", "m3 is a learner", "kvctl member promote 3"},
 		{"a complaint", 3, func(e *examination) { e.Members[0].Status.Errors = []string{"etcdserver: no leader"} }, Warning, "members", "m1 reports: etcdserver: no leader", "journalctl"},
 		{"no leader", 3, func(e *examination) {
@@ -179,8 +178,8 @@ func TestEachProblemIsFoundWithItsRemedy(t *testing.T) {
 		{"alarms not told", 3, func(e *examination) { e.AlarmsErr = rpctypes.ErrUserEmpty }, Warning, "alarms", "could not list the alarms", "--user root"},
 		{"alarms not told to this user", 3, func(e *examination) { e.AlarmsErr, e.hasCredentials = rpctypes.ErrPermissionDenied, true }, Warning, "alarms", "could not list the alarms", "root role"},
 		{"an index near its quota", 3, func(e *examination) {
-			read := testkit.Value(readMetrics(strings.NewReader("kvd_index_bytes 1.7e+06\nkvd_index_quota_bytes 2e+06\n")))(t)
-			e.Members[1].metrics.indexBytes, e.Members[1].metrics.indexQuota = read.indexBytes, read.indexQuota
+			read := factsIn(t, "kvd_index_bytes 1.7e+06\nkvd_index_quota_bytes 2e+06\n")
+			e.Members[1].facts.IndexBytes, e.Members[1].facts.IndexQuota = read.IndexBytes, read.IndexQuota
 		}, Warning, "space", "m2's index uses 1.7 MB of its 2.0 MB memory quota", "quota-index-bytes"},
 		{"holes", 3, func(e *examination) {
 			e.Members[1].Status.DbSize, e.Members[1].Status.DbSizeInUse = 400<<20, 100<<20
@@ -206,55 +205,55 @@ func TestEachProblemIsFoundWithItsRemedy(t *testing.T) {
 		{"localhost", 3, func(e *examination) { e.Members[0].ClientURLs = []string{"https://localhost:2379"} }, Warning, "addresses", "a loopback address that other hosts cannot reach", "advertise-client-urls"},
 		{"the same address", 3, func(e *examination) { e.Members[1].ClientURLs = e.Members[0].ClientURLs }, Warning, "addresses", "which m1 also advertises", "advertise-client-urls"},
 		{"two clusters", 3, func(e *examination) { e.Outsiders = []Outsider{{"h:1", "belongs to another cluster, d"}} }, Problem, "endpoints", "h:1 belongs to another cluster", "which cluster's data to keep"},
-		{"a firewall between two", 3, func(e *examination) { e.Members[2].metrics.peers[2] = false }, Problem, "network", "m2 and m3 cannot reach each other", "https://10.0.0.2:2380 and https://10.0.0.3:2380"},
+		{"a firewall between two", 3, func(e *examination) { e.Members[2].facts.Peers[2] = false }, Problem, "network", "m2 and m3 cannot reach each other", "https://10.0.0.2:2380 and https://10.0.0.3:2380"},
 		{"all have moved", 3, func(e *examination) {
 			for _, m := range e.Members {
-				clear(m.metrics.peers)
+				clear(m.facts.Peers)
 			}
 		}, Problem, "network", "no member can reach another member's peer URL: https://10.0.0.1:2380", "addresses have changed"},
 		{"one was restored", 3, func(e *examination) { e.Members[1].position.revision += 1e9 }, Problem, "data", "m2 is at revision 1000000500", "member rejoin"},
 		{"one revision more at rest", 3, func(e *examination) {
 			e.Members[0].position, e.Members[1].position = position{500, 900, 900}, position{501, 900, 900}
 		}, Problem, "data", "m2 is at revision 501", "member rejoin"},
-		{"a move from etcd", 3, func(e *examination) { e.Members[0].metrics.kvdVersion = "2.0.0" }, Note, "versions", "etcd 3.7.5: m2 m3; kvd 2.0.0: m1", "run together"},
-		{"an upgrade of kvd", 3, func(e *examination) { e.builtinCA(1, 2).Members[0].metrics.kvdVersion = "1.15.0" }, Warning, "versions", "kvd 1.15.0: m1; kvd 2.0.0: m2 m3", "finish the upgrade"},
-		{"a clock ahead", 3, func(e *examination) { e.Members[1].metrics.clockAhead = day }, Warning, "clocks", "m2 is 24h0m0s ahead", "timedatectl"},
+		{"a move from etcd", 3, func(e *examination) { e.Members[0].facts.Version = "2.0.0" }, Note, "versions", "etcd 3.7.5: m2 m3; kvd 2.0.0: m1", "run together"},
+		{"an upgrade of kvd", 3, func(e *examination) { e.builtinCA(1, 2).Members[0].facts.Version = "1.15.0" }, Warning, "versions", "kvd 1.15.0: m1; kvd 2.0.0: m2 m3", "finish the upgrade"},
+		{"a clock ahead", 3, func(e *examination) { e.Members[1].facts.clockAhead = day }, Warning, "clocks", "m2 is 24h0m0s ahead", "timedatectl"},
 		{"a clock behind", 3, func(e *examination) {
 			e.down(1, &net.OpError{Op: "remote error", Err: errors.New("tls: expired certificate")})
 		}, Problem, "members", "rejected this client's TLS handshake: expired certificate", "clock"},
 		{"a certificate from tomorrow", 3, func(e *examination) { e.Members[0].PeerCertificate.NotBefore = examined.Add(day) }, Problem, "certificates", "not valid before 2026-01-03", "clock"},
-		{"no backup", 3, func(e *examination) { e.builtinCA(1, 2).Members[0].metrics.backups = nil }, Note, "backup", "no continuous backup", "set backup"},
-		{"no backup of etcd", 3, func(e *examination) { e.Members[0].metrics.backups = nil }, Note, "backup", "no continuous backup", "kvd backup run"},
-		{"nothing ever sent", 3, func(e *examination) { e.Backups()[0] = Backup{Target: "x", failures: true} }, Problem, "backup", "NO BACKUP", "journalctl"},
+		{"no backup", 3, func(e *examination) { e.builtinCA(1, 2).Members[0].facts.Backups = nil }, Note, "backup", "no continuous backup", "set backup"},
+		{"no backup of etcd", 3, func(e *examination) { e.Members[0].facts.Backups = nil }, Note, "backup", "no continuous backup", "kvd backup run"},
+		{"nothing ever sent", 3, func(e *examination) { e.Backups()[0] = health.Backup{Target: "x", HasFailed: true} }, Problem, "backup", "NO BACKUP", "journalctl"},
 		{"a backup held up", 3, func(e *examination) { e.Backups()[0].Last = examined.Add(-time.Hour) }, Problem, "backup", "STALLED", "kvd backup list"},
 		{"a backup that is never verified", 3, func(e *examination) {
-			e.Backups()[0].verifies, e.Backups()[0].failures = true, true
+			e.Backups()[0].Verifies, e.Backups()[0].HasFailed = true, true
 		}, Warning, "backup", "NOT VERIFIED yet", "backup-verify = false"},
 		{"a wiped backup", 3, func(e *examination) { e.Backups()[0].Fault = "wiped" }, Problem, "backup", "file:///b was emptied", "kvd backup list"},
 		{"a second writer", 3, func(e *examination) { e.Backups()[0].Fault = "second-writer" }, Problem, "backup", "a copy of this cluster", "stop the copy"},
 		{"a gap that an earlier leader has mended", 3, func(e *examination) {
-			e.Members[1].metrics.backups[0] = Backup{Target: "file:///b", lastFault: "gap", lastFound: examined.Add(-time.Hour)}
+			e.Members[1].facts.Backups[0] = health.Backup{Target: "file:///b", LastFault: "gap", LastFaultAt: examined.Add(-time.Hour)}
 		}, Warning, "backup", "is missing a backup segment (detected 1 hour ago)", "bucket lifecycle rule"},
 		{"no signer", 3, func(e *examination) { e.builtinCA() }, Problem, "authority", "certificates cannot be renewed", "--new-authority"},
 		{"the signer is down", 3, func(e *examination) { e.builtinCA(3).down(2, errors.New("x")) }, Warning, "authority", "could not check m3", "start"},
 		{"one signer", 3, func(e *examination) { e.builtinCA(2) }, Note, "authority", "only m2", "back up"},
 		{"a program's certificate", 3, func(e *examination) {
-			e.builtinCA(1, 2).Members[1].metrics.issued = []issuedCertificate{{"app", "0123456789abcdef", "expiring", examined.Add(20 * day)}}
+			e.builtinCA(1, 2).Members[1].facts.Issued = []health.Issued{{User: "app", Serial: "0123456789abcdef", Condition: "expiring", NotAfter: examined.Add(20 * day)}}
 		}, Warning, "certificates", "of user app expires in 20 days", "kvctl client-certificate"},
 		{"an overdue renewal", 3, func(e *examination) {
-			e.builtinCA(1, 2).Members[1].metrics.issued = []issuedCertificate{{"app", "0123456789abcdef", "overdue", examined.Add(100 * day)}}
+			e.builtinCA(1, 2).Members[1].facts.Issued = []health.Issued{{User: "app", Serial: "0123456789abcdef", Condition: "overdue", NotAfter: examined.Add(100 * day)}}
 		}, Warning, "certificates", "expires in 100 days, and its renewal is overdue", "kvd-renew@"},
 		{"a key that a script has replaced", 3, func(e *examination) {
-			e.builtinCA(1, 2).Members[1].metrics.issued = []issuedCertificate{{"app", "0123456789abcdef", "other-key", examined.Add(day)}}
+			e.builtinCA(1, 2).Members[1].facts.Issued = []health.Issued{{User: "app", Serial: "0123456789abcdef", Condition: "other-key", NotAfter: examined.Add(day)}}
 		}, Warning, "certificates", "has another key", "kvctl cluster revoke 0123456789ab"},
 		{"an expiring CA", 3, func(e *examination) {
-			e.builtinCA(1, 2).Members[0].metrics.caExpiry = examined.Add(80 * day)
+			e.builtinCA(1, 2).Members[0].facts.CAExpiry = examined.Add(80 * day)
 		}, Warning, "certificates", "the built-in CA is valid only until", "kvctl cluster rotate"},
 		{"a replaced certificate in use", 3, func(e *examination) {
-			e.builtinCA(1, 2).Members[2].metrics.uses = []certificateUse{{"app", "10.0.0.9", examined.Add(3 * day), 0}}
+			e.builtinCA(1, 2).Members[2].facts.Uses = []health.Use{{User: "app", Address: "10.0.0.9", NotAfter: examined.Add(3 * day)}}
 		}, Problem, "certificates", "user app presents from 10.0.0.9 expires in 3 days", "restart the application"},
 		{"an older member's clients", 3, func(e *examination) {
-			e.builtinCA(1, 2).Members[2].metrics.reportsUses = false
+			e.builtinCA(1, 2).Members[2].facts.ReportsUses = false
 		}, Note, "certificates", "that clients present to m3", "upgrade"},
 		{"a single member with the built-in CA", 1, func(e *examination) { e.builtinCA(1) }, Warning, "quorum", "only one voter", "kvctl cluster invite"},
 		{"expired with the built-in CA", 3, func(e *examination) { e.builtinCA(1, 2).Members[2].PeerCertificate.NotAfter = examined }, Problem, "certificates", "m3's peer certificate has expired", "echo TOKEN | kvd cluster join -"},
@@ -266,12 +265,12 @@ func TestEachProblemIsFoundWithItsRemedy(t *testing.T) {
 		c.make(e)
 		var seen bool
 		for _, f := range e.diagnose() {
-			seen = seen || f.Severity == c.severity && f.Check == c.check && strings.Contains(f.Found, c.found) && strings.Contains(f.PlainRemedy(), c.remedy)
-			if f.Severity != OK && f.Remedy == "" {
+			seen = seen || f.Severity == c.severity && f.Check == c.check && strings.Contains(f.Found, c.found) && strings.Contains(plain(f.Remedy), c.remedy)
+			if f.Severity != OK && len(f.Remedy) == 0 {
 				t.Errorf("%s: no remedy for: %s", c.fault, f.Found)
 			}
-			if e.HasBuiltinCA() && byHand.MatchString(f.Remedy) || !e.canChange() && needsMajority.MatchString(f.Remedy) {
-				t.Errorf("%s: this would be refused: %s", c.fault, f.Remedy)
+			if e.HasBuiltinCA() && byHand.MatchString(plain(f.Remedy)) || !e.canChange() && needsMajority.MatchString(plain(f.Remedy)) {
+				t.Errorf("%s: this would be refused: %s", c.fault, plain(f.Remedy))
 			}
 		}
 		if !seen {
@@ -299,7 +298,7 @@ func TestFreePagesOfKvdDoNotCountAgainstItsQuota(t *testing.T) {
 	if found := findingsOf(e.checkSpace); found[0].Severity != Problem {
 		t.Errorf("etcd's: %v", found)
 	}
-	e.Members[0].metrics.kvdVersion = "2.0.0"
+	e.Members[0].facts.Version = "2.0.0"
 	if found := findingsOf(e.checkSpace); len(found) != 1 || found[0].Severity != OK {
 		t.Errorf("kvd's: %v", found)
 	}
@@ -340,8 +339,8 @@ func TestRenewedShortLivedCertificatesAreNotReported(t *testing.T) {
 func TestCommandsOfARemedyCanBeCopied(t *testing.T) {
 	e := healthyExamination(3)
 	e.Alarms = []*pb.AlarmMember{{MemberID: 2, Alarm: pb.AlarmType_NOSPACE}}
-	remedy := findingsOf(e.checkAlarms)[0].Remedy
-	if got, want := regexp.MustCompile("`.*?`").FindAllString(remedy, -1), []string{"`kvctl compaction 500`", "`kvctl defrag`", "`kvctl alarm disarm`"}; !slices.Equal(got, want) {
+	text := findingsOf(e.checkAlarms)[0].Remedy.Render(remedy.Shell{}, "`")
+	if got, want := regexp.MustCompile("`.*?`").FindAllString(text, -1), []string{"`kvctl compaction 500`", "`kvctl defrag`", "`kvctl alarm disarm`"}; !slices.Equal(got, want) {
 		t.Errorf("%q, want %q", got, want)
 	}
 }
@@ -349,7 +348,17 @@ func TestCommandsOfARemedyCanBeCopied(t *testing.T) {
 func findingsOf(check func(*report)) []Finding {
 	var r report
 	check(&r)
-	return r.findings
+	return r.finish()
+}
+
+func plain(r remedy.Remedy) string { return r.Render(remedy.Shell{}, "") }
+
+// statusError returns a problem as kvd 1.15.0 reports it.
+func statusError(code health.Code, text string) string { return "kvd: " + string(code) + ": " + text }
+
+func factsIn(t *testing.T, page string) *facts {
+	t.Helper()
+	return &facts{Facts: *testkit.Value(readMetrics(strings.NewReader(page)))(t).Facts}
 }
 
 func TestOldEtcdBesideNewerMembersIsAWarningWithAuthentication(t *testing.T) {
@@ -376,7 +385,7 @@ func TestOldEtcdBesideNewerMembersIsAWarningWithAuthentication(t *testing.T) {
 		})
 		switch {
 		case !c.want && len(found) == 0:
-		case c.want && len(found) == 1 && strings.Contains(found[0].Found, "m2 runs etcd "+c.versions[1]) && strings.Contains(found[0].Remedy, "3.5.30, 3.6.11"):
+		case c.want && len(found) == 1 && strings.Contains(found[0].Found, "m2 runs etcd "+c.versions[1]) && strings.Contains(plain(found[0].Remedy), "3.5.30, 3.6.11"):
 		default:
 			t.Errorf("%s: %v", c.name, found)
 		}
@@ -391,17 +400,13 @@ func TestAHeldClusterVersionIsNoted(t *testing.T) {
 	}{{"3.5", 3, true}, {"3.6", 3, true}, {"3.5", 2, false}, {"3.7", 3, false}} {
 		e := healthyExamination(3)
 		for i, m := range e.Members {
-			read, err := readMetrics(strings.NewReader(`etcd_cluster_version{cluster_version="` + c.version + `"} 1` + "\n"))
-			if err != nil {
-				t.Fatal(err)
-			}
-			m.metrics.cluster = read.cluster
+			m.facts.ClusterVersion = factsIn(t, `etcd_cluster_version{cluster_version="`+c.version+`"} 1`+"\n").ClusterVersion
 			if i < c.kvd {
-				m.metrics.kvdVersion = "2.0.0"
+				m.facts.Version = "2.0.0"
 			}
 		}
 		noted := slices.ContainsFunc(e.diagnose(), func(f Finding) bool {
-			return f.Severity == Note && strings.Contains(f.Found, "held at "+c.version) && strings.Contains(f.Remedy, "raise-version")
+			return f.Severity == Note && strings.Contains(f.Found, "held at "+c.version) && strings.Contains(plain(f.Remedy), "raise-version")
 		})
 		if noted != c.want {
 			t.Errorf("%+v: noted: %t", c, noted)
@@ -412,9 +417,9 @@ func TestAHeldClusterVersionIsNoted(t *testing.T) {
 func TestAMemberWithoutMetricsIsNotMistakenForEtcd(t *testing.T) {
 	e := healthyExamination(3)
 	for _, m := range e.Members {
-		m.metrics.kvdVersion = "2.0.0"
+		m.facts.Version = "2.0.0"
 	}
-	e.Members[1].metrics = nil
+	e.Members[1].facts = nil
 	var found string
 	for _, f := range e.diagnose() {
 		found += f.Found + "\n"
@@ -448,7 +453,7 @@ func TestAMemberThatIsTooOldForARollingUpgradeIsNamed(t *testing.T) {
 	} {
 		e := healthyExamination(3)
 		for i, version := range versions {
-			e.Members[i].metrics.kvdVersion = version
+			e.Members[i].facts.Version = version
 		}
 		r := &report{}
 		e.checkSupportedVersions(r)

@@ -30,6 +30,8 @@ type memberHash struct {
 	requested int64 // the revision in the request
 	err       error
 	blocked   *pb.StatusResponse // set if the member reported during hashing that it cannot write
+
+	isPeerPortClosed bool // the request had to go to the peer port, and err says why it could not
 }
 
 // hashMembers requests every member's hash at the latest revision that all members have. It skips
@@ -64,7 +66,9 @@ func (c *Client) hash(ctx context.Context, m *Member, cluster *Cluster, revision
 		return memberHash{err: err}
 	}
 	defer client.Close()
-	status := func(ctx context.Context) (*pb.StatusResponse, error) { return requestStatus(ctx, client) }
+	status := func(ctx context.Context) (*pb.StatusResponse, error) {
+		return RequestStatus(ctx, client.ActiveConnection())
+	}
 	return hashUnlessBlocked(ctx, status, func(ctx context.Context) memberHash {
 		// Do not send a request that must fail, because it would count toward the member's error rate.
 		h := memberHash{err: rpctypes.ErrUserEmpty}
@@ -74,7 +78,7 @@ func (c *Client) hash(ctx context.Context, m *Member, cluster *Cluster, revision
 			h = memberHash{HashKVResponse: resp, err: clientv3.ContextError(ctx, err)}
 		}
 		if urls := m.GetPeerURLs(); IsPermission(h.err) && c.SendToPeer != nil && len(urls) > 0 {
-			if fromPeer := c.hashAsPeer(ctx, urls[0], cluster.ID, revision); fromPeer.err == nil {
+			if fromPeer := c.hashAsPeer(ctx, urls[0], cluster.ID, revision); fromPeer.err == nil || fromPeer.isPeerPortClosed {
 				return fromPeer
 			}
 		}
@@ -183,6 +187,7 @@ func (c *Cluster) withBlocked(hashes map[uint64]memberHash) *Cluster {
 		if s := hashes[m.GetID()].blocked; s != nil { // keep the leader and indexes from the time of the survey
 			copied.Status = proto.CloneOf(m.Status)
 			copied.Status.Errors = s.GetErrors()
+			copied.Status.ProtoReflect().SetUnknown(s.ProtoReflect().GetUnknown()) // the report
 		}
 		updated.Members = append(updated.Members, &copied)
 	}
@@ -193,6 +198,9 @@ func (c *Cluster) withBlocked(hashes map[uint64]memberHash) *Cluster {
 // authentication enabled, the client API requires the root role for HashKV, but the peer port
 // accepts this host's certificate.
 func (c *Client) hashAsPeer(ctx context.Context, url string, cluster uint64, revision int64) (h memberHash) {
+	if err := c.pingPeer(ctx, url); err != nil {
+		return memberHash{err: err, isPeerPortClosed: IsTimeout(err) || isNetworkError(err)}
+	}
 	body, err := json.Marshal(&pb.HashKVRequest{Revision: revision})
 	if err != nil {
 		return memberHash{err: err}
@@ -213,4 +221,20 @@ func (c *Client) hashAsPeer(ctx context.Context, url string, cluster uint64, rev
 	}
 	h.err = json.NewDecoder(io.LimitReader(resp.Body, maxResponseBytes)).Decode(&h.HashKVResponse)
 	return h
+}
+
+// pingPeer sends a request that a peer port answers at once. A firewall that drops packets would otherwise use up
+// the long timeout of the hash.
+func (c *Client) pingPeer(ctx context.Context, url string) error {
+	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
+	defer cancel()
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url+"/version", nil)
+	if err != nil {
+		return err
+	}
+	resp, err := c.SendToPeer(url, req)
+	if err != nil {
+		return err
+	}
+	return resp.Body.Close()
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/dustin/go-humanize/english"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 	"kvd/internal/replica/rolling"
 	"kvd/internal/state/quorum"
 )
@@ -69,24 +69,19 @@ func (c *Cluster) blockedVoters() []*Member {
 	return c.filter(func(m *Member) bool { return !m.GetIsLearner() && m.Up() && !m.CanWrite() })
 }
 
-// impairment describes the voter with the most severe symptom that degrades the cluster. It returns
-// "" if there is none.
-func (c *Cluster) impairment() string {
-	for _, kind := range []symptom.Kind{
-		symptom.WALHung, symptom.DatabaseHung, symptom.ApplyStalled, symptom.CommitStalled,
-		symptom.NotReceiving, notApplying, symptom.WALOutlier, symptom.DiskSpaceLow, symptom.InodesLow, symptom.CheckFailed,
-		symptom.PeerDialsFail, symptom.WritesLeftBehind, symptom.VoterMissing, symptom.RestartBlocked,
-	} {
-		for _, m := range c.Members {
-			if s, found := m.symptom(kind); found && !m.GetIsLearner() {
-				return m.Label() + ": " + s.Text
+// impairment describes the voter with the most severe symptom that degrades the cluster.
+func (c *Cluster) impairment() (text string, found bool) {
+	for _, row := range c.rows(nil) {
+		for _, m := range c.withProblem(row.Code) {
+			if row.Effect >= health.Degrades && !m.GetIsLearner() {
+				return m.Label() + ": " + m.problem(row.Code).Text, true
 			}
 		}
 	}
 	if lagging := c.laggingVoters(); len(lagging) > 0 {
-		return fmt.Sprintf("%s: it is not caught up, because a linearizable read takes over %s", lagging[0].Label(), rolling.ReadTimeout)
+		return lagging[0].Label() + ": it is not caught up, because a linearizable read takes over " + rolling.ReadTimeout.String(), true
 	}
-	return ""
+	return "", false
 }
 
 func (c *Cluster) laggingVoters() []*Member {
@@ -108,62 +103,104 @@ func IsTimeout(err error) bool {
 	}, func(timeout error) bool { return errors.Is(err, timeout) })
 }
 
-// Health returns a one-line verdict on the cluster. It begins with "healthy", or with the kind of
-// failure in capitals. Scripts match the first word, so that word must not change.
+// Verdict is the overall state of a cluster. Its values are part of the output of "kvctl status".
+type Verdict string
+
+// The verdicts.
+const (
+	Healthy         Verdict = "healthy"
+	Degraded        Verdict = "degraded"
+	Unknown         Verdict = "unknown"
+	NoQuorum        Verdict = "no-quorum"
+	NoLeader        Verdict = "no-leader"
+	WritesFail      Verdict = "writes-fail"
+	WritesRefused   Verdict = "writes-refused"
+	DataDiffers     Verdict = "data-differs"
+	SeveralClusters Verdict = "several-clusters"
+)
+
+// Headline returns the words that begin the sentence for a verdict. Scripts match them, so they must not change.
+func (v Verdict) Headline() string {
+	if v == Healthy {
+		return string(v)
+	}
+	return strings.ToUpper(strings.ReplaceAll(string(v), "-", " "))
+}
+
+// Health returns the verdict as a sentence.
+func (c *Cluster) Health() string {
+	verdict, detail := c.Judge()
+	return verdict.Headline() + detail
+}
+
+// Judge returns the verdict on the cluster, and the text that follows its headline.
 //
 // The cluster is not healthy while "kvctl member may-stop" would deny a voter its stop, unless the reason is a
-// restart. Members report the reasons that a client cannot observe as symptoms.
-func (c *Cluster) Health() string {
+// restart. Members report the reasons that a client cannot observe as problems.
+func (c *Cluster) Judge() (verdict Verdict, detail string) {
 	all, up := c.voters()
 	ahead, behind, diverged := c.diverged()
 	disconnected := c.Disconnected()
-	margin := c.quorumMargin()
-	blocked := c.blockedVoters()
-	impairment := c.impairment()
-	leader := c.Leader()
+	impairment, isImpaired := c.impairment()
+	verdict, detail = c.judgeQuorum()
 	switch {
 	case len(c.Outsiders) > 0:
-		return fmt.Sprintf("SEVERAL CLUSTERS: %s %s", c.Outsiders[0].Endpoint, c.Outsiders[0].Why)
+		return SeveralClusters, fmt.Sprintf(": %s %s", c.Outsiders[0].Endpoint, c.Outsiders[0].Why)
 	case slices.ContainsFunc(c.Members, (*Member).reportsSplitBrain):
-		return "SEVERAL CLUSTERS: a recovered host and its former cluster both accept writes (split brain)"
-	case c.obscured:
-		return "UNKNOWN: " + c.describeObscured() + "; " + c.accessRemedy()
-	case c.quorumUnknown():
-		return "UNKNOWN: " + c.describeUnknownQuorum() + "; run this command on another member's host"
-	case up < quorum.Size(all):
-		return fmt.Sprintf("NO QUORUM: %s, but quorum requires %d%s", c.votersUp(), quorum.Size(all), partitionCaveat(c.Members))
-	case c.losingQuorum():
-		return "DEGRADED: writes still succeed, but the cluster is about to lose quorum; " + impairment
-	case margin < 0:
-		return fmt.Sprintf("NO QUORUM: %s, but quorum requires %d; %s", c.capacity(), quorum.Size(all), impairment)
-	case leader == nil:
-		return "NO LEADER: " + c.votersUp() + partitionCaveat(c.Members)
-	case leader.Symptoms().Has(symptom.CommitStalled):
-		return "WRITES FAIL: " + impairment
-	case c.logUnresponsive() && len(blocked) == 0:
-		return "WRITES FAIL: a request through the Raft log got no response"
-	case len(c.Alarms) > 0, c.AlarmsErr != nil && len(leader.alarms()) > 0:
-		return "WRITES REFUSED by an alarm: " + c.votersUp()
+		return SeveralClusters, ": a recovered host and its former cluster both accept writes (split brain)"
+	case verdict != Healthy:
+		return verdict, detail
+	case len(c.Alarms) > 0, c.AlarmsErr != nil && len(c.Leader().alarms()) > 0:
+		return WritesRefused, " by an alarm: " + c.votersUp()
 	case diverged:
-		return fmt.Sprintf("DATA DIFFERS between %s and %s", ahead.Label(), behind.Label())
+		return DataDiffers, fmt.Sprintf(" between %s and %s", ahead.Label(), behind.Label())
 	case up == all && len(disconnected) > 0:
-		text := fmt.Sprintf("DEGRADED: %s and %s cannot reach each other", disconnected[0][0].Label(), disconnected[0][1].Label())
-		if len(blocked) > 0 {
-			text += fmt.Sprintf("; %s; %s", c.capacity(), c.tolerance())
+		detail = fmt.Sprintf(": %s and %s cannot reach each other", disconnected[0][0].Label(), disconnected[0][1].Label())
+		if len(c.blockedVoters()) > 0 {
+			detail += fmt.Sprintf("; %s; %s", c.capacity(), c.tolerance())
 		}
-		return text
-	case impairment != "":
-		return fmt.Sprintf("DEGRADED: %s; %s; %s", c.capacity(), c.tolerance(), impairment)
+		return Degraded, detail
+	case isImpaired:
+		return Degraded, fmt.Sprintf(": %s; %s; %s", c.capacity(), c.tolerance(), impairment)
 	case up < all:
-		return fmt.Sprintf("DEGRADED: %s; %s", c.capacity(), c.tolerance())
+		return Degraded, fmt.Sprintf(": %s; %s", c.capacity(), c.tolerance())
 	case len(c.leaderlessVoters()) > 0:
-		return fmt.Sprintf("DEGRADED: %s, but %s has no leader", c.votersUp(), c.leaderlessVoters()[0].Label())
+		return Degraded, fmt.Sprintf(": %s, but %s has no leader", c.votersUp(), c.leaderlessVoters()[0].Label())
 	}
-	return fmt.Sprintf("healthy: %s; %s", c.votersUp(), c.tolerance())
+	return Healthy, fmt.Sprintf(": %s; %s", c.votersUp(), c.tolerance())
 }
 
-// Healthy reports whether the verdict of Health is "healthy".
-func (c *Cluster) Healthy() bool { return strings.HasPrefix(c.Health(), "healthy") }
+// judgeQuorum is the part of Judge that asks only whether a leader commits entries.
+func (c *Cluster) judgeQuorum() (verdict Verdict, detail string) {
+	all, up := c.voters()
+	impairment, _ := c.impairment()
+	switch leader := c.Leader(); {
+	case c.obscured:
+		return Unknown, ": " + c.describeObscured() + "; " + c.accessRemedy().String()
+	case c.quorumUnknown():
+		return Unknown, ": " + c.describeUnknownQuorum() + "; run this command on another member's host"
+	case up < quorum.Size(all):
+		return NoQuorum, fmt.Sprintf(": %s, but quorum requires %d%s", c.votersUp(), quorum.Size(all), partitionCaveat(c.Members))
+	case c.losingQuorum():
+		return Degraded, ": writes still succeed, but the cluster is about to lose quorum; " + impairment
+	case c.quorumMargin() < 0:
+		return NoQuorum, fmt.Sprintf(": %s, but quorum requires %d; %s", c.capacity(), quorum.Size(all), impairment)
+	case leader == nil:
+		return NoLeader, ": " + c.votersUp() + partitionCaveat(c.Members)
+	case leader.Problems().Has(health.CommitStalled):
+		return WritesFail, ": " + impairment
+	case c.logUnresponsive() && len(c.blockedVoters()) == 0:
+		return WritesFail, ": a request through the Raft log got no response"
+	}
+	return Healthy, ""
+}
+
+// HasQuorum reports whether the survey has shown a quorum that commits entries. A verdict such as SeveralClusters
+// does not tell.
+func (c *Cluster) HasQuorum() bool {
+	verdict, _ := c.judgeQuorum()
+	return verdict == Healthy || verdict == Degraded || c.obscured
+}
 
 // tolerance describes how many more voters can fail before the cluster loses quorum.
 func (c *Cluster) tolerance() string {

@@ -15,15 +15,15 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"kvd/internal/base/clock"
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 	"kvd/internal/testkit"
 )
 
 // report makes member i report symptoms, with their kinds as their texts.
-func (e *examination) report(i int, kinds ...symptom.Kind) {
+func (e *examination) report(i int, kinds ...health.Code) {
 	for _, kind := range kinds {
 		s := e.Members[i].Status
-		s.Errors = append(s.Errors, symptom.Symptom{Kind: kind, Text: string(kind)}.StatusError())
+		s.Errors = append(s.Errors, statusError(kind, string(kind)))
 	}
 }
 
@@ -38,13 +38,13 @@ func (e *examination) loseLeader(members ...int) {
 // hangBefore makes m3 report a hung WAL, no connection to m5, and a member list that ends before
 // index end.
 func (e *examination) hangBefore(end int) {
-	e.report(2, symptom.WALHung)
+	e.report(2, health.WALHung)
 	m := e.Members[2]
-	result := endpointResult{endpoint: m.Endpoint, status: m.Status, position: m.position, metrics: m.metrics}
+	result := endpointResult{endpoint: m.Endpoint, status: m.Status, position: m.position, facts: m.facts}
 	for _, known := range e.Members[:end] {
 		result.members = append(result.members, known.Member)
 	}
-	delete(result.metrics.peers, 5)
+	delete(result.facts.Peers, 5)
 	m.choose([]endpointResult{result})
 }
 
@@ -65,7 +65,7 @@ func TestQuorumCheckReportsDisconnectedVoters(t *testing.T) {
 	} {
 		e := healthyExamination(c.size)
 		for _, pair := range c.apart {
-			delete(e.Members[pair[0]-1].metrics.peers, pair[1])
+			delete(e.Members[pair[0]-1].facts.Peers, pair[1])
 		}
 		if found := findingsOf(e.checkQuorum); len(found) != 1 || found[0].Severity == OK || !strings.HasSuffix(found[0].Found, c.want) {
 			t.Errorf("%s: the findings are %v", name, found)
@@ -82,14 +82,14 @@ func TestQuorumCheckReportsDisconnectedVoters(t *testing.T) {
 }
 
 func TestSlowLeaderIsAdvisedToMoveOnlyToAVoterThatReachesAll(t *testing.T) {
-	for size, want := range map[int]string{3: "", 5: " 5` to transfer leadership to m5, which reaches all other members"} {
+	for size, want := range map[int]string{3: "", 5: " 5 to transfer leadership to m5, which reaches all other members"} {
 		e := healthyExamination(size)
-		e.report(0, symptom.WALOutlier)
-		delete(e.Members[1].metrics.peers, 3)
+		e.report(0, health.WALOutlier)
+		delete(e.Members[1].facts.Peers, 3)
 		if size == 5 {
-			e.report(3, symptom.WALSlow)
+			e.report(3, health.WALSlow)
 		}
-		if _, got, _ := strings.Cut(findingsOf(e.checkDisks)[0].Remedy, "move-leader"); got != want {
+		if _, got, _ := strings.Cut(plain(e.diagnose()[0].Remedy), "move-leader"); got != want {
 			t.Errorf("with %d members, the advice is %q, want %q", size, got, want)
 		}
 	}
@@ -99,35 +99,35 @@ func TestSlowLeaderIsNotAdvisedToMoveToATieBreaker(t *testing.T) {
 	for _, ordinary := range []int{1, 2} {
 		e := healthyExamination(3).builtinCA(1)
 		m := e.Members[ordinary]
-		m.metrics.priority = testkit.Value(readMetrics(strings.NewReader("kvd_leader_priority 1\n")))(t).priority
-		e.report(0, symptom.WALOutlier)
-		testkit.Contains(t, findingsOf(e.checkDisks)[0].Remedy, "leadership to "+m.Label())
+		m.facts.Priority = factsIn(t, "kvd_leader_priority 1\n").Priority
+		e.report(0, health.WALOutlier)
+		testkit.Contains(t, plain(e.diagnose()[0].Remedy), "leadership to "+m.Label())
 	}
 }
 
 func TestRemedyForAStoppedMemberGivesEachCommandOnce(t *testing.T) {
 	e := healthyExamination(3).builtinCA(1)
 	e.down(2, errors.New("connection refused"))
-	if remedy := e.remedyForDown(e.Members[2]); strings.Count(remedy, "kvd cluster join") != 1 {
+	if remedy := plain(e.remedyForDown(e.Members[2])); strings.Count(remedy, "kvd cluster join") != 1 {
 		t.Error(remedy)
 	}
 }
 
 func TestDNSIsNamedWhenNoMemberReportsIt(t *testing.T) {
 	e := healthyExamination(3)
-	delete(e.Members[1].metrics.peers, 3)
-	if found := findingsOf(e.checkNetwork); strings.Contains(found[0].Remedy, "DNS") {
-		t.Errorf("for IP addresses, the remedy is %q", found[0].Remedy)
+	delete(e.Members[1].facts.Peers, 3)
+	if found := findingsOf(e.checkNetwork); strings.Contains(plain(found[0].Remedy), "DNS") {
+		t.Errorf("for IP addresses, the remedy is %q", plain(found[0].Remedy))
 	}
 	e.Members[2].PeerURLs = []string{"https://m3.example:2380"}
-	testkit.Contains(t, findingsOf(e.checkNetwork)[0].Remedy, "DNS")
+	testkit.Contains(t, plain(findingsOf(e.checkNetwork)[0].Remedy), "DNS")
 
 	e.down(2, &net.OpError{Op: "dial", Err: &net.DNSError{Name: "m3.example", Err: "i/o timeout"}})
 	for _, obscured := range []bool{false, true} {
 		e.Members[2].obscured = obscured
 		found := findingsOf(e.checkMembers)[0]
 		testkit.Contains(t, found.Found, "the DNS lookup of m3.example failed")
-		testkit.Contains(t, found.Remedy, "getent hosts")
+		testkit.Contains(t, plain(found.Remedy), "getent hosts")
 	}
 }
 
@@ -142,8 +142,8 @@ func TestMembersThatAreDownComeBeforeTheirUnresolvedNames(t *testing.T) {
 		e.timeOutLog()
 		e.down(1, errors.New("connection refused"))
 		e.down(2, errors.New("connection refused"))
-		failed := symptom.Symptom{Kind: symptom.PeerUnresolved, Text: "DNS lookups fail for " + unresolved + ", so new peer connections fail"}
-		e.Members[0].Status.Errors = append(e.Members[0].Status.Errors, failed.StatusError())
+		failed := statusError(health.PeerUnresolved, "DNS lookups fail for "+unresolved+", so new peer connections fail")
+		e.Members[0].Status.Errors = append(e.Members[0].Status.Errors, failed)
 		found := outline(e.diagnose())
 		if !strings.HasPrefix(found, "problem "+first) || strings.Count(found, "dns") != 1 {
 			t.Errorf("%s: the findings are %s", unresolved, found)
@@ -178,32 +178,32 @@ func TestStatusCountsWritersAndDoctorListsRootCausesFirst(t *testing.T) {
 		findings  string
 	}{
 		"a hung follower": {3, func(e *examination) {
-			e.report(2, symptom.WALHung, symptom.ApplyStalled, symptom.ResignedHungDisk)
+			e.report(2, health.WALHung, health.ApplyStalled, health.ResignedHungDisk)
 			e.Members[0].Status.RaftIndex, e.Members[0].Status.RaftAppliedIndex, e.Members[1].Status.RaftAppliedIndex = 9000, 9000, 9000
 		}, "DEGRADED: 2 of 3 voters can write; one more failure loses quorum; m3: wal-hung", 0, "problem disks+4"},
 		"frequent elections": {
-			3, func(e *examination) { e.report(0, symptom.FrequentElections); e.report(1, symptom.FrequentElections) },
+			3, func(e *examination) { e.report(0, health.FrequentElections); e.report(1, health.FrequentElections) },
 			"healthy: 3 of 3 voters are up; the cluster tolerates 1 failure", 1, "warning leader",
 		},
 		"all disks nearly full": {3, func(e *examination) {
 			for i := range 3 {
-				e.report(i, symptom.DiskSpaceLow)
+				e.report(i, health.DiskSpaceLow)
 			}
 		}, "DEGRADED: 3 of 3 voters are up; the cluster tolerates 1 failure; m1: disk-space-low", 1, "problem disks, problem disks, problem disks"},
 		"a voter is being replaced": {
-			2, func(e *examination) { e.report(0, symptom.VoterMissing); e.report(1, symptom.VoterMissing) },
+			2, func(e *examination) { e.report(0, health.VoterMissing); e.report(1, health.VoterMissing) },
 			"DEGRADED: 2 of 2 voters are up; any failure loses quorum; m1: voter-missing", 0, "problem quorum",
 		},
 		"two voters are left of three": {
-			2, func(e *examination) { e.report(1, symptom.RestartBlocked) },
+			2, func(e *examination) { e.report(1, health.RestartBlocked) },
 			"DEGRADED: 2 of 2 voters are up; any failure loses quorum; m2: restart-blocked", 0, "warning quorum, warning restarts",
 		},
 		"new connections fail": {
-			3, func(e *examination) { e.report(1, symptom.PeerDialsFail) },
+			3, func(e *examination) { e.report(1, health.PeerDialsFail) },
 			"DEGRADED: 3 of 3 voters are up; the cluster tolerates 1 failure; m2: peer-dials-fail", 1, "problem network",
 		},
 		"snapshots keep failing": {
-			3, func(e *examination) { e.report(0, symptom.SnapshotsFail); e.report(1, symptom.NotReceiving) },
+			3, func(e *examination) { e.report(0, health.SnapshotsFail); e.report(1, health.NotReceiving) },
 			"DEGRADED: 2 of 3 voters can write; one more failure loses quorum; m2: not-receiving", 0, "problem replication+1, warning replication",
 		},
 		"a connected voter has no leader": {
@@ -215,73 +215,73 @@ func TestStatusCountsWritersAndDoctorListsRootCausesFirst(t *testing.T) {
 			e.Members[0].Status.Errors = []string{"memberID:1 alarm:NOSPACE"}
 		}, "WRITES REFUSED by an alarm: 3 of 3 voters are up", 1, "warning alarms"},
 		"DNS stays down, and the connections live": {
-			3, func(e *examination) { e.report(0, symptom.PeerUnresolved, symptom.PeerDialsFail) },
+			3, func(e *examination) { e.report(0, health.PeerUnresolved, health.PeerDialsFail) },
 			"DEGRADED: 3 of 3 voters are up; the cluster tolerates 1 failure; m1: peer-dials-fail", 1, "warning dns+1",
 		},
 		"one DNS lookup has failed, and the connections live": {
-			3, func(e *examination) { e.report(0, symptom.PeerUnresolved); e.report(1, symptom.PeerUnresolved) },
+			3, func(e *examination) { e.report(0, health.PeerUnresolved); e.report(1, health.PeerUnresolved) },
 			"healthy: 3 of 3 voters are up; the cluster tolerates 1 failure", 1, "warning dns",
 		},
 		"DNS is down, and the connections are lost": {3, func(e *examination) {
 			e.loseLeader(0, 1, 2)
 			e.timeOutLog()
 			for i, m := range e.Members {
-				e.report(i, symptom.PeerUnresolved)
-				clear(m.metrics.peers)
+				e.report(i, health.PeerUnresolved)
+				clear(m.facts.Peers)
 			}
 		}, "NO LEADER: 3 of 3 voters are up", 0, "problem dns+12"},
 		"few inodes": {
-			3, func(e *examination) { e.report(1, symptom.InodesLow) },
+			3, func(e *examination) { e.report(1, health.InodesLow) },
 			"DEGRADED: 3 of 3 voters are up; the cluster tolerates 1 failure; m2: inodes-low", 1, "problem disks",
 		},
 		"one hung of five": {
-			5, func(e *examination) { e.report(2, symptom.DatabaseHung) },
+			5, func(e *examination) { e.report(2, health.DatabaseHung) },
 			"DEGRADED: 4 of 5 voters can write; the cluster tolerates 1 failure; m3: database-hung", 1, "problem disks",
 		},
 		"a hung database that quorum depends on": {
-			3, func(e *examination) { e.report(1, symptom.DatabaseHung); e.down(2, refused) },
+			3, func(e *examination) { e.report(1, health.DatabaseHung); e.down(2, refused) },
 			"DEGRADED: writes still succeed, but the cluster is about to lose quorum; m2: database-hung", 0, "problem disks+1, problem members",
 		},
 		"a hung single member": {
-			1, func(e *examination) { e.report(0, symptom.WALHung); e.timeOutLog() },
+			1, func(e *examination) { e.report(0, health.WALHung); e.timeOutLog() },
 			"NO QUORUM: 0 of 1 voter can write, but quorum requires 1; m1: wal-hung", 0, "problem disks+4",
 		},
 		"a hung learner": {
-			4, func(e *examination) { e.report(3, symptom.WALHung); e.Members[3].IsLearner = true },
+			4, func(e *examination) { e.report(3, health.WALHung); e.Members[3].IsLearner = true },
 			"healthy: 3 of 3 voters are up; the cluster tolerates 1 failure", 1, "problem disks, note members",
 		},
 		"one slow disk": {
-			3, func(e *examination) { e.report(1, symptom.WALOutlier); e.reads[2] = readTime{took: time.Second} },
+			3, func(e *examination) { e.report(1, health.WALOutlier); e.reads[2] = readTime{took: time.Second} },
 			"DEGRADED: 3 of 3 voters are up; the cluster tolerates 1 failure; m2: wal-outlier", 1, "problem disks+1",
 		},
 		"all disks slow": {3, func(e *examination) {
 			for i := range 3 {
-				e.report(i, symptom.WALSlow, symptom.DatabaseSlow)
+				e.report(i, health.WALSlow, health.DatabaseSlow)
 			}
 		}, "healthy: 3 of 3 voters are up; the cluster tolerates 1 failure", 1, "warning disks+1, warning disks+1, warning disks+1"},
 		"a stalled commit": {
-			3, func(e *examination) { e.report(0, symptom.CommitStalled); e.timeOutLog() },
+			3, func(e *examination) { e.report(0, health.CommitStalled); e.timeOutLog() },
 			"WRITES FAIL: m1: commit-stalled", 0, "problem replication+4",
 		},
 		"a resignation": {
-			3, func(e *examination) { e.report(1, symptom.ResignedCommitStalled) },
+			3, func(e *examination) { e.report(1, health.ResignedCommitStalled) },
 			"healthy: 3 of 3 voters are up; the cluster tolerates 1 failure", 1, "warning replication",
 		},
 		"watchers lag": {
-			3, func(e *examination) { e.report(1, symptom.WatchersLag) },
+			3, func(e *examination) { e.report(1, health.WatchersLag) },
 			"healthy: 3 of 3 voters are up; the cluster tolerates 1 failure", 1, "warning watches",
 		},
 		"missing hashes": {
-			3, func(e *examination) { e.report(1, symptom.HashesMissing) },
+			3, func(e *examination) { e.report(1, health.HashesMissing) },
 			"healthy: 3 of 3 voters are up; the cluster tolerates 1 failure", 1, "warning data",
 		},
 		"a starved CPU": {
-			3, func(e *examination) { e.report(1, symptom.CPUStarved) },
+			3, func(e *examination) { e.report(1, health.CPUStarved) },
 			"healthy: 3 of 3 voters are up; the cluster tolerates 1 failure", 1, "warning cpu",
 		},
 		"all CPUs starved": {3, func(e *examination) {
 			for i := range 3 {
-				e.report(i, symptom.CPUStarved)
+				e.report(i, health.CPUStarved)
 			}
 		}, "healthy: 3 of 3 voters are up; the cluster tolerates 1 failure", 1, "warning cpu"},
 		"a member joins while a disk hangs": {
@@ -293,7 +293,7 @@ func TestStatusCountsWritersAndDoctorListsRootCausesFirst(t *testing.T) {
 			"DEGRADED: m3 and m5 cannot reach each other; 4 of 5 voters can write; the cluster tolerates 1 failure", 1, "problem disks, problem network",
 		},
 		"a follower without entries": {
-			3, func(e *examination) { e.Members[1].stall = symptom.Symptom{Kind: symptom.NotReceiving, Text: "stuck"} },
+			3, func(e *examination) { e.Members[1].stall = health.Problem{Code: health.NotReceiving, Text: "stuck"} },
 			"DEGRADED: 2 of 3 voters can write; one more failure loses quorum; m2: stuck", 0, "problem replication+1",
 		},
 		"no response through the log": {
@@ -301,7 +301,7 @@ func TestStatusCountsWritersAndDoctorListsRootCausesFirst(t *testing.T) {
 			"WRITES FAIL: a request through the Raft log got no response", 1, "problem writes+2",
 		},
 		"a member is down": {
-			3, func(e *examination) { e.down(2, refused); e.Members[0].metrics.clockAhead = day },
+			3, func(e *examination) { e.down(2, refused); e.Members[0].facts.clockAhead = day },
 			"DEGRADED: 2 of 3 voters are up; one more failure loses quorum", 0, "problem members+1, warning clocks",
 		},
 		"an expired certificate": {
@@ -317,9 +317,9 @@ func TestStatusCountsWritersAndDoctorListsRootCausesFirst(t *testing.T) {
 			"DEGRADED: 2 of 3 voters are up; one more failure loses quorum", 0, "warning members, problem quorum",
 		},
 		"a partition": {3, func(e *examination) {
-			clear(e.Members[2].metrics.peers)
+			clear(e.Members[2].facts.Peers)
 			e.loseLeader(2)
-			e.Members[2].stall = symptom.Symptom{Kind: symptom.NotReceiving}
+			e.Members[2].stall = health.Problem{Code: health.NotReceiving}
 		}, "DEGRADED: m1 and m3 cannot reach each other; 2 of 3 voters can write; one more failure loses quorum", 0, "problem network+7"},
 		"NOSPACE": {3, func(e *examination) {
 			for _, m := range e.Members {
@@ -342,20 +342,20 @@ func TestStatusCountsWritersAndDoctorListsRootCausesFirst(t *testing.T) {
 }
 
 func TestOnlyAMemberThatStaysBehindIsStalled(t *testing.T) {
-	slow := symptom.Symptom{Kind: symptom.WALSlow}.StatusError()
+	slow := statusError(health.WALSlow, "")
 	at := func(commit, applied uint64, errs ...string) *pb.StatusResponse {
 		return &pb.StatusResponse{RaftIndex: commit, RaftAppliedIndex: applied, Errors: errs}
 	}
 	for name, c := range map[string]struct {
 		before, after *pb.StatusResponse // the follower's status in the first second, and from then on
 		leaderless    bool
-		stall         symptom.Kind
+		stall         health.Code
 		took          time.Duration
 	}{
 		"it is current":         {before: at(899, 899)},
 		"it catches up":         {before: at(10, 10), after: at(11, 11), took: time.Second},
-		"it receives nothing":   {before: at(10, 10), after: at(10, 10), stall: symptom.NotReceiving, took: stallTimeout},
-		"it applies nothing":    {before: at(10, 10), after: at(899, 10), stall: notApplying, took: stallTimeout},
+		"it receives nothing":   {before: at(10, 10), after: at(10, 10), stall: health.NotReceiving, took: stallTimeout},
+		"it applies nothing":    {before: at(10, 10), after: at(899, 10), stall: health.NotApplying, took: stallTimeout},
 		"it reports a slow WAL": {before: at(899, 10), after: at(899, 10, slow), took: time.Second},
 		"it stops responding":   {before: at(10, 10), took: time.Second},
 		"there is no leader":    {before: at(10, 10), after: at(10, 10), leaderless: true},
@@ -374,8 +374,8 @@ func TestOnlyAMemberThatStaysBehindIsStalled(t *testing.T) {
 				}
 				return c.after
 			})
-			if got[3].stall.Kind != c.stall || time.Since(began) != c.took {
-				t.Errorf("%s: %q after %s, want %q after %s", name, got[3].stall.Kind, time.Since(began), c.stall, c.took)
+			if got[3].stall.Code != c.stall || time.Since(began) != c.took {
+				t.Errorf("%s: %q after %s, want %q after %s", name, got[3].stall.Code, time.Since(began), c.stall, c.took)
 			}
 		})
 	}
@@ -411,7 +411,7 @@ func TestARequestThatHangsIsAlsoSentToTheLeader(t *testing.T) {
 func TestADatabaseThatHangsDuringTheHashIsReported(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e, hung, began := healthyExamination(3), healthyExamination(3), time.Now()
-		hung.report(2, symptom.DatabaseHung)
+		hung.report(2, health.DatabaseHung)
 		e.hashes[3] = hashUnlessBlocked(t.Context(), func(context.Context) (*pb.StatusResponse, error) {
 			if time.Since(began) < 10*time.Second {
 				return e.Members[2].Status, nil
@@ -449,7 +449,7 @@ func TestMembersUnreachableFromTheClientAreNotAQuorumLoss(t *testing.T) {
 	if text := fmt.Sprint(e.diagnose()); strings.Contains(text, "all writes fail") || strings.Contains(text, "recover") || strings.Contains(text, "no leader") {
 		t.Error(text)
 	}
-	clear(e.Members[1].metrics.peers)
+	clear(e.Members[1].facts.Peers)
 	e.markObscured()
 	if got := e.Health(); !strings.HasPrefix(got, "NO QUORUM") || !strings.Contains(got, "whether only this host is partitioned") {
 		t.Error(got)
@@ -486,7 +486,7 @@ func TestAFollowerThatOnlyItsPeersReachIsNotDown(t *testing.T) {
 		t.Error(text)
 	}
 	for _, m := range e.up() {
-		m.metrics.peers[follower.GetID()] = false
+		m.facts.Peers[follower.GetID()] = false
 	}
 	e.markObscured()
 	if got := e.Health(); got != "DEGRADED: 2 of 3 voters are up; one more failure loses quorum" || follower.Role() != "down" {
@@ -498,7 +498,7 @@ func TestAMemberWithoutConnectionsIsDownEvenIfTheLeaderCannotBeQueried(t *testin
 	e := healthyExamination(3)
 	e.down(0, context.DeadlineExceeded)
 	e.down(2, errors.New("connection refused"))
-	e.Members[1].metrics.peers[3] = false
+	e.Members[1].facts.Peers[3] = false
 	e.markObscured()
 	if leader, follower := e.Members[0].Role(), e.Members[2].Role(); leader != "unknown" || follower != "down" {
 		t.Errorf("the leader is %s and the follower %s", leader, follower)

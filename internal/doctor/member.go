@@ -3,12 +3,13 @@ package doctor
 import (
 	"cmp"
 	"slices"
+	"strconv"
+	"strings"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/health/notice"
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 )
 
 // Member is the surveyed state of one member, which may be unreachable.
@@ -25,9 +26,9 @@ type Member struct {
 	obscured   bool
 	lags       bool // a linearizable read has taken longer than rolling.ReadTimeout
 	position   position
-	stall      symptom.Symptom // observed by the survey; zero if none
-	metrics    *metrics        // nil if unavailable
-	memberList []*pb.Member    // the member list as this member has applied it; nil if unavailable
+	stall      health.Problem // observed by the survey; zero if none
+	facts      *facts         // nil if unavailable
+	memberList []*pb.Member   // the member list as this member has applied it; nil if unavailable
 }
 
 // position records that a member was at a revision at some Raft index in [from, to]. Status does
@@ -40,6 +41,10 @@ type position struct {
 
 // Label returns the member's name, or a placeholder if the member has never started.
 func (m *Member) Label() string { return cmp.Or(m.GetName(), "(unstarted)") }
+
+func (m *Member) hexID() string { return strconv.FormatUint(m.GetID(), 16) }
+
+func (m *Member) peerURLs() string { return strings.Join(m.GetPeerURLs(), ",") }
 
 // Up reports whether the member responded.
 func (m *Member) Up() bool { return m.Status != nil }
@@ -68,21 +73,21 @@ func reportsLeading(s *pb.StatusResponse) bool {
 }
 
 // Product returns the member's product and version, such as "kvd 2.0.0" or "etcd 3.7.5". If the
-// member's metrics are unavailable, it returns only the API version.
+// member's facts are unavailable, it returns only the API version.
 func (m *Member) Product() string {
 	switch {
 	case m.isKvd():
-		return "kvd " + m.metrics.kvdVersion
-	case m.metrics != nil && m.metrics.serverID != 0:
+		return "kvd " + m.facts.Version
+	case m.facts != nil && m.facts.Member != 0:
 		return "etcd " + m.Status.GetVersion()
 	}
 	return m.Status.GetVersion()
 }
 
-func (m *Member) isKvd() bool { return m.metrics != nil && m.metrics.kvdVersion != "" }
+func (m *Member) isKvd() bool { return m.facts != nil && m.facts.Version != "" }
 
 // IsSigner reports whether the member can sign the cluster's certificates.
-func (m *Member) IsSigner() bool { return m.metrics != nil && m.metrics.isSigner }
+func (m *Member) IsSigner() bool { return m.facts != nil && m.facts.IsSigner }
 
 // Used returns the number of bytes that count against the member's quota. On kvd, free pages do not
 // count.
@@ -91,6 +96,14 @@ func (m *Member) Used() int64 {
 		return m.Status.GetDbSizeInUse()
 	}
 	return m.Status.GetDbSize()
+}
+
+// Quota returns the member's quota in bytes. It is negative if there is none, and 0 if it is unknown.
+func (m *Member) Quota() int64 {
+	if m.Status.GetDbSizeQuota() == 0 && m.facts != nil && m.facts.Member == m.GetID() { // The status of etcd 3.5 lacks it.
+		return m.facts.Quota
+	}
+	return m.Status.GetDbSizeQuota()
 }
 
 // CertificateExpiry returns the earliest expiry time of the member's certificates, or zero if it
@@ -104,32 +117,25 @@ func (m *Member) CertificateExpiry() time.Time {
 	return end
 }
 
-// notApplying is a symptom that only the survey observes. The survey also detects
-// symptom.NotReceiving itself, so both symptoms are found even on etcd members, which report none.
-const notApplying symptom.Kind = "not-applying"
-
-// Symptoms returns the symptoms of a member that is up: those that it reports, and the one that the
-// survey observed.
-func (m *Member) Symptoms() (all symptom.List) {
-	if m.stall.Kind != "" {
-		all = append(all, m.stall)
+// Problems returns the problems of a member that is up: those that it reports, and the one that the survey
+// observed. The survey's problems are found even on etcd members, which report none.
+func (m *Member) Problems() health.Problems {
+	reported := ReportIn(m.Status).Problems
+	if m.stall.Code == "" || reported.Has(m.stall.Code) {
+		return reported
 	}
-	for _, text := range m.Status.GetErrors() {
-		if s, ok := symptom.ParseStatusError(text); ok && s.Kind != m.stall.Kind {
-			all = append(all, s)
-		}
-	}
-	return all
+	return append(health.Problems{m.stall}, reported...)
 }
 
-// symptom returns the member's symptom of the given kind.
-func (m *Member) symptom(kind symptom.Kind) (symptom.Symptom, bool) {
-	return m.Symptoms().Find(func(k symptom.Kind) bool { return k == kind })
+// problem returns the member's problem with a code, or the zero value.
+func (m *Member) problem(code health.Code) health.Problem {
+	p, _ := m.Problems().Find(func(c health.Code) bool { return c == code })
+	return p
 }
 
-// writeBlocker returns the symptom that keeps a member from writing.
-func (m *Member) writeBlocker() (symptom.Symptom, bool) {
-	return m.Symptoms().Find(func(k symptom.Kind) bool { return k.BlocksWrites() || k == notApplying })
+// writeBlocker returns the problem that keeps a member from writing.
+func (m *Member) writeBlocker() (health.Problem, bool) {
+	return m.Problems().Find(health.Code.BlocksWrites)
 }
 
 // CanWrite reports whether the member responds and takes part in writes, even if slowly.
@@ -146,26 +152,16 @@ func (m *Member) isReady() bool { return m.isWriter() && !m.lags }
 // missedJoinOf reports whether a hung disk or a stalled applier has kept m from applying the entry
 // that added other to the cluster.
 func (m *Member) missedJoinOf(other *Member) bool {
-	return m.Symptoms().Has(symptom.WALHung, symptom.DatabaseHung, symptom.ApplyStalled) && m.memberList != nil &&
+	return m.Problems().Has(health.WALHung, health.DatabaseHung, health.ApplyStalled) && m.memberList != nil &&
 		!slices.ContainsFunc(m.memberList, func(k *pb.Member) bool { return k.GetID() == other.GetID() })
 }
 
 // IsSpare reports whether the member is a learner that waits for autopilot to promote it.
-func (m *Member) IsSpare() bool { return slices.Contains(m.Status.GetErrors(), notice.SpareStatus) }
+func (m *Member) IsSpare() bool { return ReportIn(m.Status).Spare }
 
 // Notices returns what the member's self-healing mechanisms report.
-func (m *Member) Notices() (all []notice.Notice) {
-	for _, text := range m.Status.GetErrors() {
-		if n, ok := notice.ParseStatusError(text); ok {
-			all = append(all, n)
-		}
-	}
-	return all
-}
+func (m *Member) Notices() []health.Notice { return ReportIn(m.Status).Notices }
 
 func (m *Member) reportsSplitBrain() bool {
-	return slices.ContainsFunc(m.Notices(), func(n notice.Notice) bool { return n.Mechanism == notice.SplitBrain })
+	return slices.ContainsFunc(m.Notices(), func(n health.Notice) bool { return n.Mechanism == health.SplitBrain })
 }
-
-// undersized reports whether the member is a learner whose quotas are too small for the data.
-func (m *Member) undersized() bool { return slices.Contains(m.Status.GetErrors(), notice.Undersized) }

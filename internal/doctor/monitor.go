@@ -121,7 +121,7 @@ func describeWait(s *pb.StatusResponse, silence time.Duration, received int64) (
 	case silence >= silenceNotice:
 		return "silent", "the member does not respond"
 	case blocked:
-		return string(blocker.Kind), "the member reports that " + blocker.Text
+		return string(blocker.Code), "the member reports that " + blocker.Text
 	case received > 0:
 		return "", humanize.Bytes(uint64(received)) + " received"
 	}
@@ -133,7 +133,7 @@ func describeWait(s *pb.StatusResponse, silence time.Duration, received int64) (
 func probeMember(ctx context.Context, client *clientv3.Client) (s *pb.StatusResponse, responds bool) {
 	limited, cancel := context.WithTimeout(ctx, monitorTimeout)
 	defer cancel()
-	s, err := requestStatus(limited, client, grpc.WaitForReady(true))
+	s, err := RequestStatus(limited, client.ActiveConnection(), grpc.WaitForReady(true))
 	if isResponse(err) {
 		return s, true
 	}

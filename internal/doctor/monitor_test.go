@@ -14,13 +14,13 @@ import (
 	"go.uber.org/zap"
 
 	"kvd/internal/base/clock"
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 	"kvd/internal/testkit"
 	"kvd/internal/testkit/fakeetcd"
 )
 
 func TestMonitorExplainsTheWaitAndCancelsOnlyAtASilentMember(t *testing.T) {
-	hung := &pb.StatusResponse{Errors: []string{symptom.Symptom{Kind: symptom.DatabaseHung, Text: "a write hangs"}.StatusError()}}
+	hung := &pb.StatusResponse{Errors: []string{statusError(health.DatabaseHung, "a write hangs")}}
 	for name, c := range map[string]struct {
 		status                                  *pb.StatusResponse
 		silent, downloads, deadline, onlyFaults bool

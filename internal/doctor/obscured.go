@@ -10,6 +10,7 @@ import (
 
 	"github.com/dustin/go-humanize/english"
 
+	"kvd/internal/health/remedy"
 	"kvd/internal/state/quorum"
 )
 
@@ -52,7 +53,7 @@ func reportedLeader(members []*Member) uint64 {
 // connected to it.
 func (c *Cluster) onlyPeersReach(m *Member) bool {
 	return !m.Up() && !errors.As(m.Err, new(cannotWriteError)) && slices.ContainsFunc(c.up(), func(other *Member) bool {
-		return other.metrics != nil && other.metrics.peers[m.GetID()]
+		return other.facts != nil && other.facts.Peers[m.GetID()]
 	})
 }
 
@@ -98,7 +99,7 @@ func (c *Cluster) describeObscured() string {
 // that their hosts are reachable.
 func partitionCaveat(members []*Member) string {
 	mayBeRunning := func(m *Member) bool {
-		return !m.Up() && !m.obscured && !m.GetIsLearner() && m.GetName() != "" && Reason(m.Err) != "connection refused"
+		return !m.Up() && !m.obscured && !m.GetIsLearner() && m.GetName() != "" && !Refused.In(m.Err.Error())
 	}
 	if slices.ContainsFunc(members, mayBeRunning) {
 		return "; if the other hosts are running, check there whether only this host is partitioned"
@@ -107,32 +108,27 @@ func partitionCaveat(members []*Member) string {
 }
 
 // accessRemedy tells the user how to reach the obscured members.
-func (c *Cluster) accessRemedy() string {
+func (c *Cluster) accessRemedy() remedy.Remedy {
 	const network = "check that the client URLs are reachable from this host (firewall, listen-client-urls)"
 	if slices.ContainsFunc(c.Members, func(m *Member) bool { return m.obscured && IsPermission(m.Err) }) {
-		return remedyLogIn
+		return logIn()
 	}
 	if slices.ContainsFunc(c.Members, func(m *Member) bool { return m.obscured && unresolvedHost(m.Err) != "" }) {
-		return remedyResolve
+		return resolve()
 	}
 	needsTLS := func(m *Member) bool { return m.obscured && m.usesTLS() && !isNetworkError(m.Err) }
 	if slices.ContainsFunc(c.Members, needsTLS) && !slices.ContainsFunc(c.up(), (*Member).usesTLS) {
-		return "the other members use TLS, so pass --cacert, --cert and --key with --endpoints set to an https:// client URL, " +
-			"and " + network
+		return remedy.New("the other members use TLS, so pass --cacert, --cert and --key with --endpoints set to an https:// client URL, ",
+			"and ", network)
 	}
 	if slices.ContainsFunc(c.Members, func(m *Member) bool { return m.obscured && errors.Is(m.Err, context.DeadlineExceeded) }) {
-		return "a starting member is silent until it has caught up; otherwise, " + network +
-			"; a frozen process, packet loss or a wrong MTU has the same effect"
+		return remedy.New("a starting member is silent until it has caught up; otherwise, ", network,
+			"; a frozen process, packet loss or a wrong MTU has the same effect")
 	}
-	return network
+	return remedy.New(network)
 }
 
 func (m *Member) usesTLS() bool { return strings.HasPrefix(m.Endpoint, "https://") }
-
-// isNetworkError reports whether a request failed before a TLS handshake could begin.
-func isNetworkError(err error) bool {
-	return slices.Contains([]string{"connection refused", "no such host", "no route to host", "i/o timeout"}, Reason(err))
-}
 
 func isCertificateError(err error) bool {
 	return isTLSAlert(err) || errors.As(err, new(*tls.CertificateVerificationError))

@@ -14,7 +14,7 @@ import (
 	"google.golang.org/protobuf/encoding/prototext"
 
 	"kvd/internal/base/clock"
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 )
 
 // A member that responds may still be unable to write, and in an idle cluster the member cannot
@@ -75,13 +75,21 @@ func (c *Cluster) queryPassively(ctx context.Context, timeout time.Duration, sou
 
 // alarms returns the alarms in the member's status.
 func (m *Member) alarms() (all []*pb.AlarmMember) {
-	for _, text := range m.Status.GetErrors() {
-		alarm := &pb.AlarmMember{}
-		if prototext.Unmarshal([]byte(text), alarm) == nil && alarm.Alarm != pb.AlarmType_NONE {
+	for _, text := range ReportIn(m.Status).Errors {
+		if alarm := parseAlarm(text); alarm != nil {
 			all = append(all, alarm)
 		}
 	}
 	return all
+}
+
+// parseAlarm returns the alarm that an error of a status holds in protobuf's text format, or nil.
+func parseAlarm(text string) *pb.AlarmMember {
+	alarm := &pb.AlarmMember{}
+	if prototext.Unmarshal([]byte(text), alarm) != nil || alarm.Alarm == pb.AlarmType_NONE {
+		return nil
+	}
+	return alarm
 }
 
 // hedged sends a request to first, and after hedgeDelay also to second, unless second is nil. It
@@ -114,7 +122,7 @@ func hedged[C, T any](ctx context.Context, first, second *C, request func(*C, co
 // progress is the latest status of a member, and whether it is stalled.
 type progress struct {
 	status *pb.StatusResponse
-	stall  symptom.Symptom
+	stall  health.Problem
 }
 
 // watchProgress requests the status of every member that is up. It then polls each lagging member
@@ -148,20 +156,15 @@ func (c *Cluster) watchProgress(ctx context.Context, status func(*Member) *pb.St
 // explainsLag reports whether a member reports a stall or a slow WAL.
 func explainsLag(s *pb.StatusResponse) bool {
 	m := Member{Status: s}
-	return !m.CanWrite() || m.Symptoms().Has(symptom.WALOutlier, symptom.WALSlow)
+	return !m.CanWrite() || m.Problems().Has(health.WALOutlier, health.WALSlow)
 }
 
-// stallOf returns the symptom of a member whose applied index is not advancing toward target.
-func stallOf(s *pb.StatusResponse, target uint64) symptom.Symptom {
+// stallOf returns the problem of a member whose applied index is not advancing toward target.
+func stallOf(s *pb.StatusResponse, target uint64) health.Problem {
 	if s.GetRaftIndex() > s.GetRaftAppliedIndex() {
-		return symptom.Symptom{
-			Kind: notApplying,
-			Text: fmt.Sprintf("it has committed entries but has not applied any for %s", stallTimeout),
-		}
+		return health.New(health.NotApplying, "duration", stallTimeout)
 	}
-	return symptom.Symptom{
-		Kind: symptom.NotReceiving,
-		Text: fmt.Sprintf("it does not receive log entries: it stays at index %d while others have applied %d",
-			s.GetRaftAppliedIndex(), target),
-	}
+	stall := health.New(health.NotReceiving, "duration", stallTimeout)
+	stall.Text += fmt.Sprintf("; it stays at index %d while others have applied %d", s.GetRaftAppliedIndex(), target)
+	return stall
 }

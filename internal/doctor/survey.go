@@ -13,11 +13,9 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/metadata"
 
 	"kvd/internal/base/clock"
-	"kvd/internal/health/notice"
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 	"kvd/internal/replica/rolling"
 )
 
@@ -28,11 +26,11 @@ const (
 	connectPoll    = 200 * time.Millisecond
 )
 
-// cannotWriteError means that a member serves only its metrics, which show a symptom that blocks writes.
-type cannotWriteError struct{ kind symptom.Kind }
+// cannotWriteError means that a member serves only its public report, which shows a symptom that blocks writes.
+type cannotWriteError struct{ code health.Code }
 
 func (e cannotWriteError) Error() string {
-	return fmt.Sprintf("the member is running but cannot write (%s)", e.kind)
+	return fmt.Sprintf("the member is running but cannot write (%s)", e.code)
 }
 
 // Survey fetches the member list, and then queries every member at each advertised or configured
@@ -117,7 +115,7 @@ func (c *Cluster) probe(ctx context.Context, client *Client, source *clientv3.Cl
 		latest = c.watchProgress(ctx, func(m *Member) *pb.StatusResponse {
 			ctx, cancel := context.WithTimeout(ctx, client.Timeout)
 			defer cancel()
-			s, _ := requestStatus(ctx, clients[m.GetID()]) // on an error, the earlier status is kept
+			s, _ := RequestStatus(ctx, clients[m.GetID()].ActiveConnection()) // on an error, the earlier status is kept
 			return s
 		})
 	})
@@ -160,7 +158,7 @@ type endpointResult struct {
 	err      error
 	position position
 	members  []*pb.Member // the endpoint's member list; nil for a learner
-	metrics  *metrics
+	facts    *facts
 }
 
 // queryEndpoints queries each distinct endpoint concurrently, and returns the results in the order
@@ -187,17 +185,17 @@ func (r *endpointResult) query(ctx context.Context, c *Client) {
 		}
 	}
 	var queries sync.WaitGroup
-	var metricsErr error
-	queries.Go(func() { r.metrics, metricsErr = c.metrics(ctx, r.endpoint) })
+	var factsErr error
+	queries.Go(func() { r.facts, factsErr = c.facts(ctx, r.endpoint) })
 	r.err = r.queryStatus(ctx, c)
 	queries.Wait()
-	if errors.Is(r.err, context.DeadlineExceeded) && isTLSAlert(metricsErr) {
-		r.err = metricsErr // gRPC hides the TLS error
+	if errors.Is(r.err, context.DeadlineExceeded) && isTLSAlert(factsErr) {
+		r.err = factsErr // gRPC hides the TLS error
 	}
 	// Logging in goes through the Raft log, so it fails on a member that cannot write. Report that
 	// as the cause.
-	if r.err != nil && r.metrics != nil && r.metrics.writeBlocker != "" {
-		r.err = cannotWriteError{r.metrics.writeBlocker}
+	if r.err != nil && r.facts != nil && r.facts.writeBlocker != "" {
+		r.err = cannotWriteError{r.facts.writeBlocker}
 	}
 }
 
@@ -209,7 +207,7 @@ func (r *endpointResult) queryStatus(ctx context.Context, c *Client) error {
 	r.client = client
 	var samples [3]*pb.StatusResponse
 	for i := range samples {
-		samples[i], err = requestStatus(ctx, client, grpc.WaitForReady(true))
+		samples[i], err = RequestStatus(ctx, client.ActiveConnection(), grpc.WaitForReady(true))
 		if err != nil {
 			return clientv3.ContextError(ctx, err)
 		}
@@ -226,12 +224,6 @@ func (r *endpointResult) queryStatus(ctx context.Context, c *Client) error {
 		}
 	}
 	return nil
-}
-
-// requestStatus asks a member for its status, including its warnings.
-func requestStatus(ctx context.Context, client *clientv3.Client, options ...grpc.CallOption) (*pb.StatusResponse, error) {
-	ctx = metadata.AppendToOutgoingContext(ctx, symptom.WarningsKey, "true", notice.MetadataKey, "true")
-	return pb.NewMaintenanceClient(client.ActiveConnection()).Status(ctx, &pb.StatusRequest{}, options...)
 }
 
 // assign matches the results to the members, and records configured endpoints that belong to
@@ -280,7 +272,7 @@ func (c *Cluster) outsiderReason(r endpointResult, before []endpointResult, list
 	}
 	// Clusters that were bootstrapped separately with the default settings have identical IDs.
 	for _, earlier := range before {
-		if earlier.status.GetHeader().GetMemberId() == id && areDifferentProcesses(id, r.metrics, earlier.metrics) {
+		if earlier.status.GetHeader().GetMemberId() == id && areDifferentProcesses(id, r.facts, earlier.facts) {
 			return "is another cluster, or a copy, with the same IDs as " + earlier.endpoint
 		}
 	}
@@ -288,9 +280,9 @@ func (c *Cluster) outsiderReason(r endpointResult, before []endpointResult, list
 }
 
 // areDifferentProcesses reports whether a and b come from two different processes that both claim to be
-// member id. Metrics from a proxy do not count.
-func areDifferentProcesses(id uint64, a, b *metrics) bool {
-	return a != nil && b != nil && a.serverID == id && b.serverID == id && a.started != b.started
+// member id. Facts from a proxy do not count.
+func areDifferentProcesses(id uint64, a, b *facts) bool {
+	return a != nil && b != nil && a.Member == id && b.Member == id && a.Started != b.Started
 }
 
 // choose picks the result that belongs to m, and prefers one from an address that m advertises.
@@ -308,7 +300,7 @@ func (m *Member) choose(results []endpointResult) {
 			m.Status = r.status
 			m.Err = nil
 			m.position = r.position
-			m.metrics = r.metrics
+			m.facts = r.facts
 			m.memberList = r.members
 		case m.Status == nil && own:
 			m.Endpoint = r.endpoint
@@ -320,7 +312,7 @@ func (m *Member) choose(results []endpointResult) {
 	}
 }
 
-// awaitConnections polls the members' metrics until the members are connected to exactly those members
+// awaitConnections polls the members' facts until the members are connected to exactly those members
 // that responded, or connectTimeout has passed.
 func (c *Cluster) awaitConnections(ctx context.Context, client *Client) {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
@@ -333,12 +325,12 @@ func (c *Cluster) awaitConnections(ctx context.Context, client *Client) {
 		if clock.Sleep(ctx, connectPoll) != nil {
 			return
 		}
-		fresh := queryMembers(c, func(m *Member) *metrics {
-			read, _ := client.metrics(ctx, m.Endpoint) // on an error, the earlier metrics are kept
+		fresh := queryMembers(c, func(m *Member) *facts {
+			read, _ := client.facts(ctx, m.Endpoint) // on an error, the earlier facts are kept
 			return read
 		})
 		for _, m := range c.Members {
-			m.metrics = cmp.Or(fresh[m.GetID()], m.metrics)
+			m.facts = cmp.Or(fresh[m.GetID()], m.facts)
 		}
 	}
 }

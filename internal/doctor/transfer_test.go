@@ -35,11 +35,11 @@ func TestAFailedTransferNamesItsCause(t *testing.T) {
 			}
 			return &http.Response{StatusCode: http.StatusOK, Body: io.NopCloser(strings.NewReader(page))}, nil
 		}}
-		err := client.GuardTransfer(t.Context(), &pb.Member{ID: 2, Name: "m2", ClientURLs: []string{"http://m2.invalid"}}, func() error {
+		cause, err := client.GuardTransfer(t.Context(), &pb.Member{ID: 2, Name: "m2", ClientURLs: []string{"http://m2.invalid"}}, func() error {
 			page = c.after
 			return c.result
 		})
-		if !strings.Contains(fmt.Sprint(err), c.want) {
+		if !strings.Contains(fmt.Sprint(err, ": ", cause), c.want) {
 			t.Errorf("%s: got %v, want %q", name, err, c.want)
 		}
 	}

@@ -10,7 +10,7 @@ import (
 	"kvd/internal/base/clock"
 	"kvd/internal/bootstrap"
 	"kvd/internal/client/apiclient/memberlist"
-	"kvd/internal/health/notice"
+	"kvd/internal/health"
 	"kvd/internal/pki"
 	"kvd/internal/state/member"
 )
@@ -146,7 +146,7 @@ func (j *join) awaitRole(ctx context.Context, last *pki.JoinResponse) error {
 	})
 	switch {
 	case err == nil && !response.IsVoter && learner.undersized:
-		return errors.New(notice.Undersized)
+		return errors.New(health.New(health.Undersized).WithRemedy())
 	case err != nil && j.spare:
 		return withRepeatHint(fmt.Errorf("the spare has not received the cluster's data yet: %w", err))
 	case err != nil:

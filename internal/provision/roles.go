@@ -5,13 +5,12 @@ import (
 	"fmt"
 	"slices"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/grpc/metadata"
 
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
-	"kvd/internal/health/notice"
+	"kvd/internal/doctor"
+	"kvd/internal/health"
 	"kvd/internal/state/member"
 )
 
@@ -110,10 +109,9 @@ func (m localMember) learnerStatus(ctx context.Context) (s learnerStatus) {
 		return s
 	}
 	err := m.call(ctx, func(ctx context.Context, c *clientv3.Client) error {
-		ctx = metadata.AppendToOutgoingContext(ctx, notice.MetadataKey, "true")
-		status, err := pb.NewMaintenanceClient(c.ActiveConnection()).Status(ctx, &pb.StatusRequest{})
-		if status.GetLeader() != 0 {
-			s = learnerStatus{slices.Contains(status.Errors, notice.SpareStatus), slices.Contains(status.Errors, notice.Undersized)}
+		status, err := doctor.RequestStatus(ctx, c.ActiveConnection())
+		if report := doctor.ReportIn(status); status.GetLeader() != 0 {
+			s = learnerStatus{report.Spare, report.Problems.Has(health.Undersized)}
 		}
 		return err
 	})

@@ -34,9 +34,9 @@ const (
 	fasterBy = 10
 )
 
-// health computes the member's Condition on every tick, and decides from it whether the member
+// healthMonitor computes the member's Condition on every tick, and decides from it whether the member
 // should fall silent or resign, and whether it may campaign. DESIGN.md describes the rules. The loop owns it.
-type health struct {
+type healthMonitor struct {
 	*raftState
 	options   *Options
 	connected func() int // see Dependencies.Connected
@@ -60,9 +60,9 @@ type health struct {
 	applierSince time.Time // when the applier was last idle or made progress
 }
 
-func newHealth(s *raftState, e *environment) *health {
+func newHealthMonitor(s *raftState, e *environment) *healthMonitor {
 	o := &e.options
-	h := &health{
+	h := &healthMonitor{
 		raftState: s, options: o, connected: e.deps.Connected, logger: e.logger,
 		wal:      diskMonitor{interval: o.Heartbeat, hungAfter: walHungAfter * o.Election},
 		database: diskMonitor{interval: o.Heartbeat, hungAfter: databaseHungAfter * o.Election},
@@ -89,11 +89,11 @@ func (l *loop) applierProgress() applierProgress {
 }
 
 // installing reports whether raft has accepted a snapshot that was not installed at the last tick.
-func (h *health) installing() bool { return h.applied < h.core.snapshotIndex }
+func (h *healthMonitor) installing() bool { return h.applied < h.core.snapshotIndex }
 
 // silence drops the messages that would prevent an election, for as long as this member's WAL is hung. Raft
 // then treats the member as down, and repeats what was lost afterward. Votes and acknowledgments wait for the WAL anyway.
-func (h *health) silence(messages []*raftpb.Message) []*raftpb.Message {
+func (h *healthMonitor) silence(messages []*raftpb.Message) []*raftpb.Message {
 	if h.wal.condition.Hung == 0 {
 		return messages
 	}
@@ -105,7 +105,7 @@ func (h *health) silence(messages []*raftpb.Message) []*raftpb.Message {
 }
 
 // detectPause detects that the process was paused.
-func (h *health) detectPause() {
+func (h *healthMonitor) detectPause() {
 	now := h.now
 	paused := now.Sub(h.lastRound)
 	interval := h.options.Heartbeat
@@ -122,7 +122,7 @@ func (h *health) detectPause() {
 }
 
 // tick updates the condition, acts on it, and advances raft's clock by one tick if appropriate.
-func (h *health) tick(p applierProgress) {
+func (h *healthMonitor) tick(p applierProgress) {
 	if h.started.IsZero() {
 		h.started = h.now
 	}
@@ -143,7 +143,7 @@ func (h *health) tick(p applierProgress) {
 }
 
 // assess returns the condition, except for CommitStalled, and updates the report for the peers.
-func (h *health) assess(p applierProgress) Condition {
+func (h *healthMonitor) assess(p applierProgress) Condition {
 	h.wal.update(h.now, h.resumed)
 	h.database.update(h.now, h.resumed)
 	if h.applierSince.IsZero() || p.applied != h.applied || p.idle {
@@ -180,7 +180,7 @@ func (h *health) assess(p applierProgress) Condition {
 	return c
 }
 
-func (h *health) walState() healthReport {
+func (h *healthMonitor) walState() healthReport {
 	switch {
 	case h.wal.condition.Hung > 0:
 		return walHung
@@ -193,10 +193,10 @@ func (h *health) walState() healthReport {
 // notReceiving reports whether the published condition has NotReceiving set. Once set, NotReceiving
 // stays set even if heartbeats stop or the leader is lost, because the same network fault can cause
 // all three.
-func (h *health) notReceiving() bool { return h.published.Load().NotReceiving > 0 }
+func (h *healthMonitor) notReceiving() bool { return h.published.Load().NotReceiving > 0 }
 
 // resignIfImpaired sets c.CommitStalled, and transfers leadership if another voter would do better.
-func (h *health) resignIfImpaired(c *Condition) {
+func (h *healthMonitor) resignIfImpaired(c *Condition) {
 	stall := h.commits.update(h.now, h.resumed)
 	var reason ResignReason
 	var to uint64
@@ -224,7 +224,7 @@ func (h *health) resignIfImpaired(c *Condition) {
 }
 
 // abstains reports whether this member must not campaign now.
-func (h *health) abstains(c *Condition) bool {
+func (h *healthMonitor) abstains(c *Condition) bool {
 	// A vote counts only once it is durable, first at the candidate and then at the voter. If the
 	// election timer ran during those two writes, members whose disks are slower than the election
 	// timeout could never complete an election.
@@ -242,7 +242,7 @@ func (h *health) abstains(c *Condition) bool {
 }
 
 // leadershipChanged handles a change of leader, role or term.
-func (h *health) leadershipChanged() {
+func (h *healthMonitor) leadershipChanged() {
 	h.peers.forget()
 	if h.core.leader != 0 {
 		h.elections.observe(h.core.term, h.now)
@@ -255,7 +255,7 @@ func (h *health) leadershipChanged() {
 }
 
 // logChanges logs each impairment when it begins and when it ends.
-func (h *health) logChanges(was, is *Condition) {
+func (h *healthMonitor) logChanges(was, is *Condition) {
 	h.logDisk("wal", was.WAL, is.WAL)
 	h.logDisk("database", was.Database, is.Database)
 	switch {
@@ -285,7 +285,7 @@ func (h *health) logChanges(was, is *Condition) {
 	}
 }
 
-func (h *health) logDisk(file string, was, is DiskCondition) {
+func (h *healthMonitor) logDisk(file string, was, is DiskCondition) {
 	switch {
 	case was.Hung == 0 && is.Hung > 0:
 		h.logger.Error("the disk is not responding; check the device and the kernel log", systemd.Message(systemd.MessageDisk),
@@ -303,7 +303,7 @@ func (h *health) logDisk(file string, was, is DiskCondition) {
 
 // advanceFirstElection shortens the first election timeout after startup, once other members are connected. It
 // leaves two ticks, in which an existing leader can send a heartbeat.
-func (h *health) advanceFirstElection() {
+func (h *healthMonitor) advanceFirstElection() {
 	switch {
 	case h.advanced:
 	case !h.options.AdvanceTicks, h.core.leader != 0, h.now.Sub(h.started) > startGrace:

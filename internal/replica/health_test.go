@@ -15,7 +15,7 @@ import (
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 	"kvd/internal/state/lease"
 	"kvd/internal/state/member"
 	"kvd/internal/state/mvcc"
@@ -696,12 +696,9 @@ func TestSymptomsDescribeCondition(t *testing.T) {
 		"[resigned-commit-stalled]":         {Resigned: ResignCommitStalled},
 		"[wal-slow resigned-apply-stalled]": {WAL: slow, Resigned: ResignApplyStalled},
 	} {
-		var kinds []symptom.Kind
-		for _, s := range c.Symptoms() {
-			kinds = append(kinds, s.Kind)
-			if parsed, ok := symptom.ParseStatusError(s.StatusError()); !ok || parsed != s {
-				t.Errorf("%q is parsed as %q", s, parsed)
-			}
+		var kinds []health.Code
+		for _, s := range c.Problems() {
+			kinds = append(kinds, s.Code)
 		}
 		if got := fmt.Sprint(kinds); got != want {
 			t.Errorf("%+v: %s, want %s", c, got, want)
@@ -749,7 +746,7 @@ func TestImpairedWALIsAnOutlierOnlyIfPeersAreFaster(t *testing.T) {
 	} {
 		e := &environment{options: Options{Heartbeat: 100 * time.Millisecond, Election: time.Second}}
 		e.deps.complete()
-		h := newHealth(s, e)
+		h := newHealthMonitor(s, e)
 		h.peers.received[1] = receivedReport{report: c.leader, at: s.now}
 		h.wal.timer.began = s.now.Add(-c.writing)
 		for age := latencyWindow; age >= 0; age -= time.Second {

@@ -82,7 +82,7 @@ type loop struct {
 	compactor     *compactor // nil if auto-compaction is disabled
 	transfer      leadershipTransfer
 	snapshots     snapshots
-	health        *health
+	health        *healthMonitor
 	forwarded     forwardedProposals
 	leaderFailure leaderFailure
 	compacted     uint64 // entries up to this index have been dropped from memory
@@ -111,7 +111,7 @@ func newLoop(r *Replica, core *Core) *loop {
 		raftState: shared, log: r.deps.WAL, maxBytes: o.SendingBytes, export: r.queueExport, logger: r.logger,
 		out: map[uint64]*outgoingSnapshot{}, backoffUntil: map[uint64]time.Time{},
 	}
-	l.health = newHealth(shared, &r.environment)
+	l.health = newHealthMonitor(shared, &r.environment)
 	l.forwarded = forwardedProposals{raftState: shared, holdFor: 2 * o.Election}
 	l.leaderFailure = leaderFailure{raftState: shared, options: o, logger: r.logger}
 	l.waits.Store(true)

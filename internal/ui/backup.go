@@ -31,7 +31,7 @@ func backupsOf(c *doctor.Cluster) []backupResponse {
 	}
 	all := []backupResponse{}
 	for _, b := range c.Backups() {
-		severity, state := b.Describe(c.At)
+		severity, state := doctor.DescribeBackup(b, c.At)
 		verified := b.Verified
 		if !b.Newest.IsZero() && verified.After(b.Newest) { // An idle cluster has been verified since its last upload.
 			verified = b.Newest

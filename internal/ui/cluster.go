@@ -4,22 +4,25 @@ import (
 	"context"
 	"fmt"
 	"net/http"
+	"os"
 	"strings"
 	"time"
 
 	"kvd/internal/api"
 	"kvd/internal/client/browse"
 	"kvd/internal/doctor"
-	"kvd/internal/health/notice"
+	"kvd/internal/health"
+	"kvd/internal/health/remedy"
 	"kvd/internal/limit/usage"
 	"kvd/internal/state/member"
 )
 
 // clusterResponse holds the information that "kvctl status" shows.
 type clusterResponse struct {
-	Health   string           `json:"health"`
-	Healthy  bool             `json:"healthy"`
-	Since    time.Time        `json:"since"` // when this member last saw the leader, members or alarms change
+	Verdict  doctor.Verdict   `json:"verdict"`
+	Headline string           `json:"headline"`
+	Detail   string           `json:"detail"` // follows Headline
+	Since    time.Time        `json:"since"`  // when this member last saw the leader, members or alarms change
 	ID       string           `json:"id"`
 	Revision int64            `json:"revision"`
 	Members  []memberResponse `json:"members"`
@@ -40,7 +43,7 @@ type memberResponse struct {
 	Certificate time.Time       `json:"certificate,omitzero"`
 	Waits       []string        `json:"waits"` // what the member is waiting for
 	Fault       string          `json:"fault,omitempty"`
-	Notices     []notice.Notice `json:"notices,omitempty"` // of the self-healing mechanisms
+	Notices     []health.Notice `json:"notices,omitempty"` // of the self-healing mechanisms
 }
 
 func (s *Server) showCluster(ctx context.Context, v api.UIUser, _ struct{}) (clusterResponse, error) {
@@ -48,9 +51,11 @@ func (s *Server) showCluster(ctx context.Context, v api.UIUser, _ struct{}) (clu
 	if err != nil {
 		return clusterResponse{}, err
 	}
+	verdict, detail := result.Judge()
 	resp := clusterResponse{
-		Health:   browse.EscapeLines(result.Health()),
-		Healthy:  result.Healthy(),
+		Verdict:  verdict,
+		Headline: verdict.Headline(),
+		Detail:   browse.EscapeLines(detail),
 		Since:    s.charts.stableSince(time.Now(), s.d.Sample().State),
 		ID:       fmt.Sprintf("%x", result.ID),
 		Revision: result.Revision(),
@@ -85,14 +90,14 @@ func (s *Server) describe(c *doctor.Cluster, m *doctor.Member) memberResponse {
 		resp.Notices = append(resp.Notices, n)
 	}
 	var symptoms []string
-	for _, symptom := range m.Symptoms() {
-		symptoms = append(symptoms, symptom.Text)
+	for _, p := range m.Problems() {
+		symptoms = append(symptoms, p.Text)
 	}
 	resp.Fault = browse.EscapeLines(strings.Join(symptoms, "; "))
 	resp.CanWrite = m.CanWrite()
 	resp.Program = browse.Escape(m.Product())
 	resp.Used = m.Used()
-	resp.Quota = m.Status.GetDbSizeQuota()
+	resp.Quota = m.Quota()
 	if lag, known := c.Lag(m); known {
 		resp.Lag = &lag
 	}
@@ -135,8 +140,13 @@ var errNoAdmin = &userError{
 	Problem: "This requires the root role, which an administrator can grant.",
 }
 
+type findingResponse struct {
+	doctor.Finding
+	Steps [][]remedy.Span `json:"steps"` // of the remedy
+}
+
 // showFindings returns the findings of "kvctl doctor".
-func (s *Server) showFindings(ctx context.Context, v api.UIUser, q findingsRequest) ([]doctor.Finding, error) {
+func (s *Server) showFindings(ctx context.Context, v api.UIUser, q findingsRequest) ([]findingResponse, error) {
 	if q.Hashes {
 		done, err := s.beginJob(v)
 		if err != nil {
@@ -150,10 +160,17 @@ func (s *Server) showFindings(ctx context.Context, v api.UIUser, q findingsReque
 	}
 	client, done := s.doctorClient(ctx, v, result.token)
 	defer done()
-	findings := doctor.Examine(ctx, client, result.Cluster, doctor.Options{Hashes: q.Hashes})
-	for i, f := range findings {
-		findings[i].Found = browse.EscapeLines(f.Found)
-		findings[i].Remedy = browse.EscapeLines(f.Remedy)
+	shell := remedy.Shell{Supervisor: remedy.DetectSupervisor(os.Getenv)}
+	var findings []findingResponse
+	for _, f := range doctor.Examine(ctx, client, result.Cluster, doctor.Options{Hashes: q.Hashes}) {
+		f.Found = browse.EscapeLines(f.Found)
+		steps := f.Remedy.Spans(shell)
+		for _, step := range steps {
+			for i := range step {
+				step[i].Text = browse.EscapeLines(step[i].Text)
+			}
+		}
+		findings = append(findings, findingResponse{f, steps})
 	}
 	return findings, nil
 }

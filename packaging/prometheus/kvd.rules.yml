@@ -24,42 +24,6 @@ groups:
         annotations:
           summary: '{{ $labels.job }} has {{ $value }} voters up: quorum is lost, or one more failure will lose it.'
           description: 'Bring a member back. Use disaster recovery only if quorum is lost permanently.'
-      - alert: KvdRestartUnsafe
-        expr: |-
-          max by (job, kind) (kvd_symptom{job=~"kvd.*", kind=~"voter-missing|restart-blocked"}) == 1
-        for: 5m
-        labels:
-          severity: warning
-        annotations:
-          summary: 'No voter of {{ $labels.job }} should be stopped ({{ $labels.kind }}).'
-          description: '`kvctl doctor` shows what the cluster is waiting for.'
-      - alert: KvdWritesLeftBehind
-        expr: |-
-          kvd_symptom{job=~"kvd.*", kind="writes-left-behind"} == 1
-        for: 1m
-        labels:
-          severity: critical
-        annotations:
-          summary: '{{ $labels.instance }} has found a member from before a recovery with writes that the cluster lacks.'
-          description: '`kvctl doctor` names the host. Copy the writes that you need before you rejoin it.'
-      - alert: KvdPeerDialsFail
-        expr: |-
-          kvd_symptom{job=~"kvd.*", kind="peer-dials-fail"} == 1
-        for: 1m
-        labels:
-          severity: critical
-        annotations:
-          summary: '{{ $labels.instance }} cannot open new connections to another member, so a restarted member may not return.'
-          description: 'Restart no member. `kvctl doctor` shows the error. Check the peer certificates, the firewall and DNS.'
-      - alert: KvdSnapshotTransfersFail
-        expr: |-
-          kvd_symptom{job=~"kvd.*", kind="snapshots-fail"} == 1
-        for: 5m
-        labels:
-          severity: warning
-        annotations:
-          summary: '{{ $labels.instance }} keeps failing to send a snapshot, so another member cannot catch up.'
-          description: '`kvctl doctor` shows the receiver and the error.'
       - alert: KvdPeerUnreachable
         expr: |-
           sum by (job, instance, To) (rate(etcd_network_peer_sent_failures_total{job=~"kvd.*"}[2m])) > 0.01
@@ -87,32 +51,6 @@ groups:
         annotations:
           summary: 'Frequent leader elections: the leader of {{ $labels.job }} changed {{ $value }} times in 15 minutes.'
           description: 'Check disk latency (etcd_disk_wal_fsync_duration_seconds), network latency and CPU load.'
-      - alert: KvdLogStalled
-        expr: |-
-          kvd_symptom{job=~"kvd.*", kind=~"apply-stalled|commit-stalled"} == 1 unless on (job, instance) kvd_symptom{job=~"kvd.*", kind=~"wal-hung|database-hung"} == 1
-        for: 15s
-        labels:
-          severity: critical
-        annotations:
-          summary: 'The Raft log of {{ $labels.instance }} is stalled ({{ $labels.kind }}), so the member cannot serve writes.'
-          description: 'A stalled commit points to the network, and a stalled apply to a very large request. `kvctl doctor` names the cause.'
-      - alert: KvdLeaderCouldNotCommit
-        expr: |-
-          kvd_symptom{job=~"kvd.*", kind="resigned-commit-stalled"} == 1
-        labels:
-          severity: warning
-        annotations:
-          summary: '{{ $labels.instance }} gave up leadership because it could not commit.'
-          description: 'Check the network between the members for a wrong MTU and for one-way packet loss. `kvctl doctor` has details.'
-      - alert: KvdCPUStarved
-        expr: |-
-          kvd_symptom{job=~"kvd.*", kind="cpu-starved"} == 1
-        for: 1m
-        labels:
-          severity: warning
-        annotations:
-          summary: '{{ $labels.instance }} is starved of CPU, so its requests are slow.'
-          description: 'Check the load and the steal time of the host, and the CPU quota of the service.'
       - alert: KvdMemberNotReplicating
         expr: |-
           (etcd_server_proposals_committed_total{job=~"kvd.*"} == etcd_server_proposals_committed_total{job=~"kvd.*"} offset 1m) < on (job) group_left max by (job) (etcd_server_proposals_committed_total{job=~"kvd.*"} offset 1m)
@@ -122,15 +60,6 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} lags behind and receives no log entries.'
           description: 'This is expected while the member receives a snapshot. Otherwise, check the network between the members for a wrong MTU and for one-way packet loss. `kvctl doctor` has details.'
-      - alert: KvdSelfHealingBlocked
-        expr: |-
-          kvd_self_healing{job=~"kvd.*", state="blocked"} == 1
-        for: 5m
-        labels:
-          severity: warning
-        annotations:
-          summary: 'Self-healing ({{ $labels.mechanism }}) is blocked on {{ $labels.instance }} and needs an operator.'
-          description: '`kvctl doctor` shows the reason and the remedy.'
       - alert: KvdHeartbeatsSlow
         expr: |-
           histogram_quantile(0.99, sum by (job, instance, To, le) (rate(etcd_network_peer_round_trip_time_seconds_bucket{job=~"kvd.*"}[5m]))) > 0.15
@@ -202,63 +131,8 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} closed {{ $value }} streams in the last hour because their clients did not read them.'
           description: 'The member''s logs have the addresses of these clients.'
-      # etcd_debugging_mvcc_slow_watcher_total also stays above 0 while new watchers keep catching up briefly.
-      - alert: KvdWatchersLag
-        expr: |-
-          kvd_symptom{job=~"kvd.*", kind="watchers-lag"} == 1
-        for: 1m
-        labels:
-          severity: warning
-        annotations:
-          summary: 'Watchers on {{ $labels.instance }} stay unsynced, so their clients receive events late.'
-          description: 'Check the CPU load of the host. If it is low, look for a client that reads its events too slowly.'
-      - alert: KvdAuditRecordsLost
-        expr: |-
-          kvd_symptom{job=~"kvd.*", kind="audit-records-lost"} == 1
-        for: 1m
-        labels:
-          severity: warning
-        annotations:
-          summary: 'The audit log of {{ $labels.instance }} has lost records within the last day.'
-          description: 'The log output stalled or failed. Check systemd-journald, or the disk of the log file.'
   - name: kvd-disk
     rules:
-      - alert: KvdDiskHung
-        expr: |-
-          kvd_symptom{job=~"kvd.*", kind=~"wal-hung|database-hung"} == 1
-        for: 15s
-        labels:
-          severity: critical
-        annotations:
-          summary: 'A disk write hangs on {{ $labels.instance }} ({{ $labels.kind }}): do not count on this member for quorum.'
-          description: 'Check the device and the kernel log. `kvctl status` shows how many more failures the cluster tolerates.'
-      - alert: KvdDiskNearlyFull
-        expr: |-
-          kvd_symptom{job=~"kvd.*", kind=~"disk-space-low|inodes-low"} == 1
-        for: 1m
-        labels:
-          severity: critical
-        annotations:
-          summary: 'The disk of {{ $labels.instance }} is nearly full ({{ $labels.kind }}), and the member exits when a write fails.'
-          description: '`kvctl doctor` names the directory. Enlarge the volume, or delete other files from it.'
-      - alert: KvdDiskOutlier
-        expr: |-
-          kvd_symptom{job=~"kvd.*", kind="wal-outlier"} == 1
-        for: 1m
-        labels:
-          severity: warning
-        annotations:
-          summary: 'WAL writes on {{ $labels.instance }} take at least ten times as long as on the other voters.'
-          description: 'The member fails /readyz. Check the device, and look for other processes that use it. If it is the leader, kvctl doctor names a member for move-leader.'
-      - alert: KvdDiskSlow
-        expr: |-
-          kvd_symptom{job=~"kvd.*", kind=~"wal-slow|database-slow"} == 1
-        for: 10m
-        labels:
-          severity: warning
-        annotations:
-          summary: 'The median disk write on {{ $labels.instance }} takes over 100 ms ({{ $labels.kind }}).'
-          description: 'Use a faster disk, or put wal-dir on a dedicated disk.'
       - alert: KvdSyncSlow
         expr: |-
           histogram_quantile(0.99, sum by (job, instance, le) (rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~"kvd.*"}[5m]))) > 0.5
@@ -529,6 +403,45 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} has been waiting to restart for an hour, and may still run an old version.'
           description: '`kvctl doctor` and `systemctl status kvd` show what it is waiting for.'
+  - name: kvd-symptoms
+    rules:
+      # Generated by "make generate" from internal/health/table.go.
+      - alert: KvdDiskHung
+        expr: |-
+          kvd_symptom{job=~"kvd.*", kind=~"wal-hung|database-hung"} == 1
+        for: 15s
+        labels:
+          severity: critical
+        annotations:
+          summary: 'A disk write hangs on {{ $labels.instance }} ({{ $labels.kind }}): do not count on this member for quorum.'
+          description: '`kvctl doctor` has details. On the member''s host, check the disk (`iostat -x 1`, `journalctl -k`) and which other processes use it. Also check whether the file system is frozen or the volume is detached. The member recovers when the write completes.'
+      - alert: KvdLogStalled
+        expr: |-
+          kvd_symptom{job=~"kvd.*", kind=~"apply-stalled|commit-stalled"} == 1 unless on (job, instance) kvd_symptom{job=~"kvd.*", kind=~"wal-hung|database-hung"} == 1
+        for: 15s
+        labels:
+          severity: critical
+        annotations:
+          summary: 'The Raft log of {{ $labels.instance }} is stalled ({{ $labels.kind }}), so the member cannot serve writes.'
+          description: '`kvctl doctor` has details. For `apply-stalled`, if the member is applying a very large deletion or transaction, wait for it to finish. Otherwise, on the member''s host, check the disk (`iostat -x 1`, `journalctl -k`) and which other processes use it; `journalctl -u kvd` has details. For `commit-stalled`, check the network between its host and the other members for a wrong MTU (`ping -M do -s 1472 HOST` tests 1500 bytes) and for packet loss in one direction: heartbeats are small, and may pass where log entries do not.'
+      - alert: KvdDiskOutlier
+        expr: |-
+          kvd_symptom{job=~"kvd.*", kind="wal-outlier"} == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'WAL writes on {{ $labels.instance }} take at least ten times as long as on the other voters.'
+          description: '`kvctl doctor` has details. On the member''s host, check the disk (`iostat -x 1`, `journalctl -k`) and which other processes use it. The member still counts toward quorum, but its own clients wait for this disk.'
+      - alert: KvdDiskNearlyFull
+        expr: |-
+          kvd_symptom{job=~"kvd.*", kind=~"disk-space-low|inodes-low"} == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: 'The disk of {{ $labels.instance }} is nearly full ({{ $labels.kind }}), and the member exits when a write fails.'
+          description: '`kvctl doctor` has details. For `disk-space-low`, enlarge the volume or delete other files from it (`df -h`). The member exits when a write fails. Do not delete files from its data or WAL directory. For `inodes-low`, enlarge the volume or delete other files from it (`df -i`). The member exits when a write fails. Do not delete files from its data or WAL directory.'
       - alert: KvdConfigCheckFails
         expr: |-
           kvd_config_check_failed{job=~"kvd.*"} == 1 or on (job, instance) kvd_restart_pending{job=~"kvd.*", reason="check"} == 1
@@ -536,5 +449,95 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }} fails its configuration check, and may not start again.'
-          description: 'Before you restart it or its host, run `kvd config check --unit` there. Detail: {{ $labels.detail }}'
+          summary: '{{ $labels.instance }} fails its configuration check, and may not start again. Detail: {{ $labels.detail }}'
+          description: '`kvctl doctor` has details. Before you restart the member or its host, fix the errors that `journalctl -u kvd` and `kvd config check --unit` report there.'
+      - alert: KvdPeerDialsFail
+        expr: |-
+          kvd_symptom{job=~"kvd.*", kind="peer-dials-fail"} == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.instance }} cannot open new connections to another member, so a restarted member may not return.'
+          description: '`kvctl doctor` has details. Restart no member until new connections work. Check the firewall and any proxy between the hosts. If connections are allowed, check `journalctl -u kvd` for rejected certificates, and check for a wrong MTU (`ping -M do -s 1472 HOST` tests 1500 bytes).'
+      - alert: KvdSnapshotTransfersFail
+        expr: |-
+          kvd_symptom{job=~"kvd.*", kind="snapshots-fail"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} keeps failing to send a snapshot, so another member cannot catch up.'
+          description: '`kvctl doctor` has details. On the receiver''s host, check `journalctl -u kvd` and the free disk space. A proxy between the members must allow large and long requests.'
+      - alert: KvdWritesLeftBehind
+        expr: |-
+          kvd_symptom{job=~"kvd.*", kind="writes-left-behind"} == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.instance }} has found a member from before a recovery with writes that the cluster lacks.'
+          description: '`kvctl doctor` has details. To keep them, see "Writes that were left behind" in the disaster recovery guide; to give them up, rejoin that host, or run `kvctl member remove ID` with that member''s ID on the host that reports it.'
+      - alert: KvdRestartUnsafe
+        expr: |-
+          max by (job, kind) (kvd_symptom{job=~"kvd.*", kind=~"voter-missing|restart-blocked"}) == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'No voter of {{ $labels.job }} should be stopped ({{ $labels.kind }}).'
+          description: '`kvctl doctor` has details. For `voter-missing`, stop or replace no other member until the new one votes; on its host, `systemctl status kvd` shows its progress. For `restart-blocked`, resolve this before you stop or upgrade a voter.'
+      - alert: KvdDiskSlow
+        expr: |-
+          kvd_symptom{job=~"kvd.*", kind=~"wal-slow|database-slow"} == 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The median disk write on {{ $labels.instance }} takes over 100 ms ({{ $labels.kind }}).'
+          description: '`kvctl doctor` has details. On the member''s host, check the disk (`iostat -x 1`, `journalctl -k`) and which other processes use it. Use faster disks, or put wal-dir on a dedicated disk.'
+      - alert: KvdCPUStarved
+        expr: |-
+          kvd_symptom{job=~"kvd.*", kind="cpu-starved"} == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} is starved of CPU, so its requests are slow.'
+          description: '`kvctl doctor` has details. On each affected host, check the load and the steal time (`top`), and the service''s CPU quota (`systemctl show kvd -p CPUQuotaPerSecUSec`).'
+      - alert: KvdLeaderCouldNotCommit
+        expr: |-
+          kvd_symptom{job=~"kvd.*", kind="resigned-commit-stalled"} == 1
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} gave up leadership because it could not commit.'
+          description: '`kvctl doctor` has details. Check the network between its host and the other members for a wrong MTU (`ping -M do -s 1472 HOST` tests 1500 bytes) and for packet loss in one direction: heartbeats are small, and may pass where log entries do not. This finding clears five minutes after the event.'
+      - alert: KvdAuditRecordsLost
+        expr: |-
+          kvd_symptom{job=~"kvd.*", kind="audit-records-lost"} == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The audit log of {{ $labels.instance }} has lost records within the last day.'
+          description: '`kvctl doctor` has details. The log output stalled or failed; check journald, the log collector, or the disk of the log file.'
+      - alert: KvdWatchersLag
+        expr: |-
+          kvd_symptom{job=~"kvd.*", kind="watchers-lag"} == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Watchers on {{ $labels.instance }} stay unsynced, so their clients receive events late.'
+          description: '`kvctl doctor` has details. Check the CPU load on the member''s host (`top`). If it is low, look for a client that reads its events too slowly: `kvctl top --users --cluster` shows which users have watches.'
+      - alert: KvdSelfHealingBlocked
+        expr: |-
+          kvd_self_healing{job=~"kvd.*", state="blocked"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Self-healing ({{ $labels.mechanism }}) is blocked on {{ $labels.instance }} and needs an operator.'
+          description: '`kvctl doctor` has details. Follow the advice in the member''s report; `journalctl -u kvd` on its host has details.'
+      # End of the generated section.

@@ -81,7 +81,7 @@ func checkStatus(t *testing.T, run func(string) (string, error), up int, health 
 			t.Errorf("member %+v", m)
 		}
 	}
-	if got.Health != health || roles["leader"] != 1 || roles["down"] != 3-up || got.Revision != 8 || got.Alarms[0] != "none" {
+	if got.Health != health || roles["leader"] != 1 || roles["down"] != 3-up || got.Revision != 8 || len(got.Alarms) > 0 {
 		t.Errorf("status: %+v", got)
 	}
 }

@@ -24,7 +24,9 @@ func (b *tab) says(m *member, beginning string, flags ...string) {
 	b.sees("#health", beginning)
 	b.await("the sentence of kvctl status", func() bool {
 		var status struct{ Health string }
-		json.Unmarshal([]byte(m.kvctl("status -w json --command-timeout=2s", flags...)), &status)
+		args := append([]string{"--endpoints=" + m.socket, "status", "-w", "json", "--command-timeout=2s"}, flags...)
+		printed, _ := oracle.Kvctl(b.t).Run(b.t, args...) // It fails without quorum.
+		json.Unmarshal([]byte(printed), &status)
 		return strings.HasPrefix(status.Health, beginning) && strings.HasPrefix(b.text("#health"), status.Health+" Leader, connected members and alarms unchanged since 2")
 	})
 }

@@ -225,7 +225,7 @@ func TestPollingAddsNothingToTheRaftLog(t *testing.T) {
 		before, healthy := index(), true
 		for _, user := range users {
 			_, response := user.post("cluster", `{}`)
-			healthy = healthy && strings.Contains(response, `"healthy":true`)
+			healthy = healthy && strings.Contains(response, `"verdict":"healthy"`)
 			for _, view := range []string{"findings", "curves", "keys", "leases", "locks", "access"} {
 				user.post(view, `{}`)
 			}
@@ -273,7 +273,7 @@ func TestAnExpiredTokenDoesNotMakeMembersLookDown(t *testing.T) {
 	root := m.caller().signedIn(`{"user":"root","password":"rootsecret"}`)
 	healthy := func() bool {
 		_, response := root.post("cluster", `{}`)
-		return strings.Contains(response, `"healthy":true`)
+		return strings.Contains(response, `"verdict":"healthy"`)
 	}
 	testkit.Eventually(t, "a healthy cluster", healthy)
 	time.Sleep(13 * time.Second) // the token expires in real time, and only while it is unused

@@ -19,7 +19,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/grpc/test/bufconn"
 
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 	"kvd/internal/testkit"
 )
 
@@ -28,7 +28,7 @@ type member struct {
 	alarms                   []string
 	leaderless, learner      bool
 	serializable, linearized error
-	symptoms                 symptom.List
+	symptoms                 health.Problems
 }
 
 func (m *member) gateway(o Options) *Server {
@@ -38,12 +38,12 @@ func (m *member) gateway(o Options) *Server {
 		Alarms:   func() []string { return m.alarms },
 		Leader:   func() bool { return !m.leaderless },
 		Learner:  func() bool { return m.learner },
-		Symptoms: func() symptom.List { return m.symptoms },
+		Symptoms: func() health.Problems { return m.symptoms },
 		Read: func(ctx context.Context, serializable bool) error {
 			if serializable {
 				return m.serializable
 			}
-			if m.symptoms.Has(symptom.ApplyStalled) {
+			if m.symptoms.Has(health.ApplyStalled) {
 				<-ctx.Done()
 				return ctx.Err()
 			}
@@ -151,13 +151,13 @@ func TestLivezAndReadyz(t *testing.T) {
 }
 
 func TestSymptomsFailReadinessButNotLiveness(t *testing.T) {
-	for _, kind := range symptom.Kinds() {
-		check := map[symptom.Kind]string{
-			symptom.WALHung: "disk_hung", symptom.DatabaseHung: "disk_hung", symptom.WALOutlier: "disk_slow",
-			symptom.ApplyStalled: "raft_progress", symptom.CommitStalled: "raft_progress", symptom.NotReceiving: "raft_progress",
+	for _, kind := range health.Codes() {
+		check := map[health.Code]string{
+			health.WALHung: "disk_hung", health.DatabaseHung: "disk_hung", health.WALOutlier: "disk_slow",
+			health.ApplyStalled: "raft_progress", health.CommitStalled: "raft_progress", health.NotReceiving: "raft_progress",
 		}[kind]
 		synctest.Test(t, func(t *testing.T) {
-			h := (&member{symptoms: symptom.List{{Kind: kind, Text: "why"}}}).gateway(Options{}).client()
+			h := (&member{symptoms: health.Problems{{Code: kind, Text: "why"}}}).gateway(Options{}).client()
 			expect := func(target string, code int, text string) {
 				began := time.Now()
 				r := serveRequest(h, "GET", target)
@@ -180,11 +180,11 @@ func TestSymptomsFailReadinessButNotLiveness(t *testing.T) {
 }
 
 func TestHealthFailsOnlyForSymptomsOfAMemberThatDoesNotServe(t *testing.T) {
-	expect := func(query string, reason symptom.Kind, kinds ...symptom.Kind) {
+	expect := func(query string, reason health.Code, kinds ...health.Code) {
 		t.Helper()
-		var symptoms symptom.List
+		var symptoms health.Problems
 		for _, kind := range kinds {
-			symptoms = append(symptoms, symptom.Symptom{Kind: kind, Text: "why"})
+			symptoms = append(symptoms, health.Problem{Code: kind, Text: "why"})
 		}
 		s := (&member{symptoms: symptoms}).gateway(Options{})
 		s.member.Read = func(context.Context, bool) error { return nil }
@@ -194,17 +194,17 @@ func TestHealthFailsOnlyForSymptomsOfAMemberThatDoesNotServe(t *testing.T) {
 		}
 	}
 	for _, query := range []string{"", "?serializable=true", "?exclude=disk_slow"} {
-		for _, kind := range symptom.Kinds() {
-			if kind != symptom.WALHung && kind != symptom.ApplyStalled {
+		for _, kind := range health.Codes() {
+			if kind != health.WALHung && kind != health.ApplyStalled {
 				expect(query, "", kind)
 			}
 		}
 	}
-	expect("", symptom.WALHung, symptom.WALHung)
-	expect("", symptom.DatabaseHung, symptom.DatabaseHung, symptom.ApplyStalled)
-	expect("", symptom.ApplyStalled, symptom.ApplyStalled)
-	expect("?serializable=true", "", symptom.WALHung, symptom.DatabaseHung, symptom.ApplyStalled)
-	expect("?exclude=disk_hung&exclude=raft_progress", "", symptom.WALHung, symptom.DatabaseHung, symptom.ApplyStalled)
+	expect("", health.WALHung, health.WALHung)
+	expect("", health.DatabaseHung, health.DatabaseHung, health.ApplyStalled)
+	expect("", health.ApplyStalled, health.ApplyStalled)
+	expect("?serializable=true", "", health.WALHung, health.DatabaseHung, health.ApplyStalled)
+	expect("?exclude=disk_hung&exclude=raft_progress", "", health.WALHung, health.DatabaseHung, health.ApplyStalled)
 }
 
 func TestPathsAndMethods(t *testing.T) {

@@ -23,7 +23,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 	"kvd/internal/testkit"
 )
 
@@ -409,9 +409,9 @@ func TestSerializableReadsWaitAtAMemberThatMayBeOutdated(t *testing.T) {
 		isSerializable bool
 	}{
 		"healthy":    {member{}, true},
-		"slow":       {member{symptoms: symptom.List{{Kind: symptom.WALSlow}}}, true},
+		"slow":       {member{symptoms: health.Problems{{Code: health.WALSlow}}}, true},
 		"leaderless": {member{leaderless: true}, false},
-		"hung":       {member{symptoms: symptom.List{{Kind: symptom.WALHung}}}, false},
+		"hung":       {member{symptoms: health.Problems{{Code: health.WALHung}}}, false},
 	} {
 		to := &services{}
 		post := func(path, body string) proto.Message {

@@ -10,7 +10,7 @@ import (
 	"kvd/internal/cluster/hoststate"
 	"kvd/internal/cluster/replace"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/health/notice"
+	"kvd/internal/health"
 	"kvd/internal/state/member"
 )
 
@@ -49,11 +49,11 @@ type decision struct {
 }
 
 // state returns the state of the notice for actionWait or actionBlocked.
-func (d decision) state() notice.State {
+func (d decision) state() health.State {
 	if d.Action == actionBlocked {
-		return notice.Blocked
+		return health.Blocked
 	}
-	return notice.Waiting
+	return health.Waiting
 }
 
 func waitf(format string, args ...any) decision {

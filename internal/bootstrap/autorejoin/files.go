@@ -13,7 +13,7 @@ import (
 
 	"kvd/internal/base/bounded"
 	"kvd/internal/bootstrap"
-	"kvd/internal/health/notice"
+	"kvd/internal/health"
 	"kvd/internal/pki"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/datadir"
@@ -28,7 +28,7 @@ type Host struct {
 	TieBreaker bool              // its leader-priority is 0
 	BuiltinCA  bool              // the built-in CA issues its certificates
 	Advertised func() []string   // with the built-in CA, returns its peer URLs at the host's current address
-	Notices    *notice.Board
+	Notices    *health.Board
 	Logger     *slog.Logger
 	// MissingMount is not nil if the data may be on a file system that is not mounted.
 	MissingMount error

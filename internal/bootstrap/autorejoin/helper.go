@@ -11,7 +11,7 @@ import (
 
 	"kvd/internal/cluster/replace"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/health/notice"
+	"kvd/internal/health"
 	"kvd/internal/pki"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
@@ -186,10 +186,10 @@ func (h *Helper) perform(ctx context.Context, d decision, name string) error {
 	return replace.Execute(ctx, h.Cluster, d.Steps, func(s replace.Step) {
 		switch s.Kind {
 		case replace.Remove:
-			h.Notices.Post(notice.AutoRejoin, notice.Acted, fmt.Sprintf("removed member %s (%s), "+
+			h.Notices.Post(health.AutoRejoin, health.Acted, fmt.Sprintf("removed member %s (%s), "+
 				"which has no usable data and is rejoining", i.Old, name))
 		case replace.Add:
-			h.Notices.Post(notice.AutoRejoin, notice.Acted, fmt.Sprintf("%s had no usable data, "+
+			h.Notices.Post(health.AutoRejoin, health.Acted, fmt.Sprintf("%s had no usable data, "+
 				"so its member %s was replaced with member %s", name, i.Old, i.New))
 		default:
 		}

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"kvd/internal/bootstrap"
-	"kvd/internal/health/notice"
+	"kvd/internal/health"
 	"kvd/internal/pki"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/datadir"
@@ -38,7 +38,7 @@ func (r *Recovery) join(a response) error {
 			return fmt.Errorf("install the new member's certificates: %w", err)
 		}
 	}
-	r.Notices.Post(notice.AutoRejoin, notice.Acted, describeJoin(i.New, r.self.Damaged, aside))
+	r.Notices.Post(health.AutoRejoin, health.Acted, describeJoin(i.New, r.self.Damaged, aside))
 	return nil
 }
 

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"kvd/internal/base/clock"
-	"kvd/internal/health/notice"
+	"kvd/internal/health"
 )
 
 const (
@@ -148,8 +148,8 @@ func (m *monitor) report(d decision, state Peer) {
 	}
 	m.mu.Unlock()
 	if d.Reason == "" {
-		m.Notices.Clear(notice.AutoRejoin)
+		m.Notices.Clear(health.AutoRejoin)
 		return
 	}
-	m.Notices.Post(notice.AutoRejoin, d.state(), d.Reason)
+	m.Notices.Post(health.AutoRejoin, d.state(), d.Reason)
 }

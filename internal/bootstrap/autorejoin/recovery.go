@@ -15,7 +15,7 @@ import (
 
 	"kvd/internal/base/clock"
 	"kvd/internal/bootstrap"
-	"kvd/internal/health/notice"
+	"kvd/internal/health"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/store"
@@ -93,7 +93,7 @@ func (h *Host) Prepare(ctx context.Context) (*Recovery, error) {
 }
 
 func (r *Recovery) reportBlocked(why string) error {
-	r.Notices.Post(notice.AutoRejoin, notice.Blocked, why)
+	r.Notices.Post(health.AutoRejoin, health.Blocked, why)
 	return fmt.Errorf("%s, and auto-rejoin cannot replace the member: %s", r.problem(), why)
 }
 
@@ -203,7 +203,7 @@ func (r *Recovery) Run(ctx context.Context, peers *peer.Client, status func(stri
 	var delay blockedDelay
 	for pause, began := minPause, time.Now(); ; {
 		if r.repaired() {
-			r.Notices.Clear(notice.AutoRejoin)
+			r.Notices.Clear(health.AutoRejoin)
 			return false, nil
 		}
 		if r.knowsNoPeers() && r.self.isNew() && time.Since(began) < listenTime {
@@ -219,7 +219,7 @@ func (r *Recovery) Run(ctx context.Context, peers *peer.Client, status func(stri
 		d = delay.apply(d, time.Now())
 		switch d.Action {
 		case actionBootstrap, actionStart:
-			r.Notices.Clear(notice.AutoRejoin)
+			r.Notices.Clear(health.AutoRejoin)
 			return false, r.beforeStart(ctx)
 		case actionJoin:
 			return true, nil
@@ -229,8 +229,8 @@ func (r *Recovery) Run(ctx context.Context, peers *peer.Client, status func(stri
 			pause = minPause
 		case actionWait, actionBlocked:
 			text := "this member has no usable data; " + d.Reason
-			r.Notices.Post(notice.AutoRejoin, d.state(), text)
-			status(notice.Notice{Mechanism: notice.AutoRejoin, Text: text}.String())
+			r.Notices.Post(health.AutoRejoin, d.state(), text)
+			status(health.Notice{Mechanism: health.AutoRejoin, Text: text}.String())
 			pause = min(2*pause, maxPause)
 		}
 		if err := clock.Sleep(ctx, pause); err != nil {

@@ -15,6 +15,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/status"
+
+	"kvd/internal/doctor"
 )
 
 // Connector holds the connection settings for one cluster and creates clients from them.
@@ -34,6 +36,8 @@ type Connector struct {
 	ConnectFailed func(from *Connector, err error, timeout time.Duration) error
 	// Connected, if not nil, checks each new client. Its error is returned unchanged.
 	Connected func(*clientv3.Client) error
+
+	interceptor grpc.UnaryClientInterceptor // may be nil; see PerEndpoint
 }
 
 // Connect returns a client for the endpoints in Spec. The caller must close it.
@@ -52,6 +56,9 @@ func (c *Connector) Dial(log *zap.Logger, endpoints ...string) (*clientv3.Client
 	cfg.Logger = log
 	if dialer := c.GRPCDialer(endpoints); dialer != nil {
 		cfg.DialOptions = append(cfg.DialOptions, dialer)
+	}
+	if c.interceptor != nil {
+		cfg.DialOptions = append(cfg.DialOptions, grpc.WithChainUnaryInterceptor(c.interceptor))
 	}
 	client, err := Connect(*cfg)
 	if err != nil {
@@ -189,14 +196,13 @@ func (l *LastWarning) String() string {
 
 // CertificateError returns why a server's certificate was rejected, if the most recent warning is about that.
 func (l *LastWarning) CertificateError() string {
-	_, cause, _ := strings.Cut(l.String(), "x509: ")
-	return strings.TrimSuffix(cause, `"`)
+	return strings.TrimSuffix(doctor.Unverified.Detail(l.String()), `"`)
 }
 
 // CertificateExpiry is like CertificateError, but only for a certificate that has expired or is not yet valid.
 // l may be nil.
 func (l *LastWarning) CertificateExpiry() string {
-	if l == nil || !strings.HasPrefix(l.CertificateError(), "certificate has expired") {
+	if l == nil || !doctor.Expired.In(l.CertificateError()) {
 		return ""
 	}
 	return l.CertificateError()

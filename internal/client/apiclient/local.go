@@ -158,10 +158,7 @@ func (c *Connector) CheckLocalCluster() error {
 	if err := c.CheckReachable(ctx, socket); err != nil {
 		return err
 	}
-	viaSocket := *c
-	viaSocket.Spec = &clientv3.ConfigSpec{
-		Endpoints: []string{socket}, DialTimeout: c.Spec.DialTimeout, Secure: &clientv3.SecureConfig{InsecureTransport: true},
-	}
+	viaSocket := c.viaSocket()
 	local, err := viaSocket.identifyCluster(socket)
 	if err != nil && c.Spec.Auth != nil { // The Unix user may not be mapped to a user.
 		viaSocket.Spec.Auth = c.Spec.Auth
@@ -186,6 +183,15 @@ func (c *Connector) CheckLocalCluster() error {
 		return fmt.Errorf("%w, and %w at %s", ErrNotLocalCluster, ErrUnconfirmed, strings.Join(failures, ", "))
 	}
 	return nil
+}
+
+// viaSocket returns a copy of the connector that uses only the local socket, and does not log in.
+func (c *Connector) viaSocket() *Connector {
+	other := *c
+	other.Spec = &clientv3.ConfigSpec{
+		Endpoints: []string{"unix://" + c.Socket()}, DialTimeout: c.Spec.DialTimeout, Secure: &clientv3.SecureConfig{InsecureTransport: true},
+	}
+	return &other
 }
 
 // clusterIdentity is what an endpoint reports about its cluster.

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
-	"strings"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -101,6 +100,8 @@ type Health struct {
 	Took     string `json:"took"`
 	Error    string `json:"error,omitempty"`
 	Err      error  `json:"-"` // the cause behind Error; nil if the endpoint is healthy
+
+	isCorrupt bool // one of the alarms is CORRUPT
 }
 
 // CheckHealth checks the endpoint that c is connected to with a linearizable read, and then looks for
@@ -132,6 +133,7 @@ func CheckHealth(ctx context.Context, c *clientv3.Client, endpoint string) Healt
 			case pb.AlarmType_CORRUPT:
 				word = kind.String()
 				h.Err = rpctypes.ErrCorrupt
+				h.isCorrupt = true
 			}
 			h.Error += word + " "
 		}
@@ -169,7 +171,7 @@ func (c *Connector) checkSnapshotSource(endpoint string) error {
 	ctx, cancel := c.Context()
 	defer cancel()
 	switch h := CheckHealth(ctx, client, endpoint); {
-	case strings.Contains(h.Error, pb.AlarmType_CORRUPT.String()):
+	case h.isCorrupt:
 		return fmt.Errorf("the CORRUPT alarm is active: %w", rpctypes.ErrCorrupt)
 	case errors.Is(h.Err, rpctypes.ErrNoSpace):
 		return nil

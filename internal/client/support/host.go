@@ -23,6 +23,7 @@ import (
 
 	"kvd/internal/base/bounded"
 	"kvd/internal/doctor"
+	"kvd/internal/health/remedy"
 )
 
 const (
@@ -157,7 +158,8 @@ func PendingRecoveries(ctx context.Context, o *Options) (findings []doctor.Findi
 				Severity: doctor.Warning, Check: "recovery",
 				Found: fmt.Sprintf("a recovery was prepared on this host at %s, but the member has not started since",
 					request.ModTime().Format(time.RFC3339)),
-				Remedy: "To finish it, run `kvd cluster recover` again. Otherwise it expires 15 minutes after that time.",
+				Remedy: remedy.New("to finish it, run ", remedy.Command("kvd cluster recover"), " again",
+					remedy.Then, "Otherwise it expires 15 minutes after that time"),
 			})
 		}
 	}

@@ -16,6 +16,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/internal/client/apiclient"
+	"kvd/internal/health"
 )
 
 const (
@@ -147,6 +148,7 @@ func endpointParts(ctx context.Context, o *Options, endpoint string) []part {
 		{"alarms.json", "alarm list", maxResponseBytes, nil},
 		{"version.json", "API versions", maxResponseBytes, get("/version")},
 		{"kvd-version.json", "kvd version", maxResponseBytes, get("/kvd/version")},
+		{"report.json", "the member's report", maxResponseBytes, get(health.ReportPath)},
 		{"health.txt", "/health", maxResponseBytes, get("/health")},
 		{"readyz.txt", "/readyz", maxResponseBytes, get("/readyz?verbose")},
 		{"livez.txt", "/livez", maxResponseBytes, get("/livez?verbose")},

@@ -13,7 +13,7 @@ import (
 
 	"kvd/internal/cluster/replace"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/health/notice"
+	"kvd/internal/health"
 	"kvd/internal/state/member"
 )
 
@@ -57,11 +57,11 @@ type decision struct {
 	Transfer member.ID
 	// State and Text are the notice to post: the obstacle, or the report for when the action has
 	// succeeded.
-	State notice.State
+	State health.State
 	Text  string
 }
 
-func holdf(state notice.State, format string, args ...any) decision {
+func holdf(state health.State, format string, args ...any) decision {
 	return decision{State: state, Text: fmt.Sprintf(format, args...)}
 }
 

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"kvd/internal/cluster/survey"
-	"kvd/internal/health/notice"
+	"kvd/internal/health"
 	"kvd/internal/state/member"
 	"kvd/internal/state/quorum"
 )
@@ -53,7 +53,7 @@ func (b *balancer) decide(o observation) decision {
 		return decision{}
 	}
 	hold := func(format string, args ...any) decision {
-		return holdf(notice.Waiting, "%s remains the leader %s", leader.Label(), fmt.Sprintf(format, args...))
+		return holdf(health.Waiting, "%s remains the leader %s", leader.Label(), fmt.Sprintf(format, args...))
 	}
 	eligible := b.eligible(&o, preferred, b.Timers.TargetReady)
 	if len(eligible) == 0 && leader.IsTieBreaker() {
@@ -105,7 +105,7 @@ func (b *balancer) transfer(o *observation, leader, to survey.Member) decision {
 	}
 	b.attempts[to.ID] = attempt{o.Now, backoff}
 	return decision{
-		Transfer: to.ID, State: notice.Acted,
+		Transfer: to.ID, State: health.Acted,
 		Text: fmt.Sprintf("transferred leadership from %s (priority %d) to %s (priority %d)",
 			leader.Label(), leader.Priority(), to.Label(), to.Priority()),
 	}

@@ -10,7 +10,7 @@ import (
 
 	"kvd/internal/cluster/replace"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/health/notice"
+	"kvd/internal/health"
 	"kvd/internal/replica/rolling"
 	"kvd/internal/state/member"
 	"kvd/internal/testkit"
@@ -24,8 +24,8 @@ type action string
 
 const (
 	actionNone     action = ""
-	actionWait            = action(notice.Waiting)
-	actionBlocked         = action(notice.Blocked)
+	actionWait            = action(health.Waiting)
+	actionBlocked         = action(health.Blocked)
 	actionRecord   action = "record"
 	actionRemove   action = "remove"
 	actionPromote  action = "promote"
@@ -163,7 +163,7 @@ func (m *model) wantActions(t *testing.T, want ...action) {
 func (m *model) wantLast(t *testing.T, want action, reason string) {
 	t.Helper()
 	if m.last.Transfer != 0 && want == actionTransfer {
-		want = action(notice.Acted)
+		want = action(health.Acted)
 	}
 	if action(m.last.State) != want || !strings.Contains(m.last.Text, reason) {
 		t.Fatalf("the last decision is %+v, want %q with %q", m.last, want, reason)

@@ -11,7 +11,7 @@ import (
 	"kvd/internal/base/clock"
 	"kvd/internal/cluster/replace"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/health/notice"
+	"kvd/internal/health"
 	"kvd/internal/replica"
 	"kvd/internal/state/member"
 )
@@ -46,7 +46,7 @@ type Dependencies struct {
 	LacksCAKeys func() bool
 	// RolesFile stores the members' roles, so that those of dead members survive a restart.
 	RolesFile string
-	Notices   *notice.Board
+	Notices   *health.Board
 	Logger    *slog.Logger
 }
 
@@ -113,7 +113,7 @@ func (p *Pilot) poll(ctx context.Context) {
 		p.storeRoles(o.Members)
 		d := p.replacer.decide(o)
 		if d.Steps == nil {
-			p.report(ctx, notice.Autopilot, d, nil)
+			p.report(ctx, health.Autopilot, d, nil)
 		} else {
 			p.replace(ctx, &o, d)
 			if o, isCurrent = p.observe(ctx); !isCurrent {
@@ -122,7 +122,7 @@ func (p *Pilot) poll(ctx context.Context) {
 		}
 	}
 	d := p.balancer.decide(o)
-	p.report(ctx, notice.LeaderPriority, d, p.transfer(ctx, &o, d.Transfer))
+	p.report(ctx, health.LeaderPriority, d, p.transfer(ctx, &o, d.Transfer))
 }
 
 // maintainVacancy reports a replacement that takes long, and deletes the record of one that has ended.
@@ -132,9 +132,9 @@ func (p *Pilot) maintainVacancy(ctx context.Context) {
 	switch v := c.Vacancy(); {
 	case self.Learner: // It reports on its own promotion.
 	case c.Leader == c.Self && v.Phase == survey.Open && c.RecordAge >= replace.Turn:
-		p.Notices.Post(notice.Promotion, notice.Waiting, "coordinated restarts are waiting for "+v.String())
+		p.Notices.Post(health.Promotion, health.Waiting, "coordinated restarts are waiting for "+v.String())
 	default:
-		p.Notices.Clear(notice.Promotion)
+		p.Notices.Clear(health.Promotion)
 	}
 	if !replace.IsObsolete(c) {
 		return
@@ -195,7 +195,7 @@ func (p *Pilot) replace(ctx context.Context, o *observation, d decision) {
 	if p.verified != spare.ID || time.Since(p.verifiedAt) > verifiedFor {
 		isConfirmed, err := p.VerifyCopy(ctx, spare.ID)
 		if err != nil {
-			p.report(ctx, notice.Autopilot, holdf(notice.Waiting, "a voter is missing, but the spare %s is not promoted: %v",
+			p.report(ctx, health.Autopilot, holdf(health.Waiting, "a voter is missing, but the spare %s is not promoted: %v",
 				spare.Name, err), nil)
 			return
 		}
@@ -206,7 +206,7 @@ func (p *Pilot) replace(ctx context.Context, o *observation, d decision) {
 	}
 	for _, s := range d.Steps {
 		if s.Kind == replace.Remove && !s.Member.Learner && !p.isConfirmed {
-			p.report(ctx, notice.Autopilot, holdf(notice.Blocked, "%s is down, but may have the only intact data, because too many of "+
+			p.report(ctx, health.Autopilot, holdf(health.Blocked, "%s is down, but may have the only intact data, because too many of "+
 				"the other voters have unverified copies; start it and read its journal, or replace it manually if its disk is lost",
 				s.Member.Name), nil)
 			return
@@ -219,11 +219,11 @@ func (p *Pilot) replace(ctx context.Context, o *observation, d decision) {
 			if dead.Learner {
 				fault = "has not rejoined within"
 			}
-			p.Notices.Post(notice.Autopilot, notice.Acted, fmt.Sprintf("removed %s, which %s %s, to replace it with the spare %s",
+			p.Notices.Post(health.Autopilot, health.Acted, fmt.Sprintf("removed %s, which %s %s, to replace it with the spare %s",
 				dead.Label(), fault, p.timers.DeadAfter, spare.Name))
 		}
 	})
-	p.report(ctx, notice.Autopilot, d, err)
+	p.report(ctx, health.Autopilot, d, err)
 }
 
 // transfer makes a member the leader. It does nothing for the ID 0.
@@ -243,11 +243,11 @@ func (p *Pilot) transfer(ctx context.Context, o *observation, to member.ID) (err
 }
 
 // report posts the notice of a decision, or the error with which its action has failed.
-func (p *Pilot) report(ctx context.Context, mechanism notice.Mechanism, d decision, err error) {
+func (p *Pilot) report(ctx context.Context, mechanism health.Mechanism, d decision, err error) {
 	switch {
 	case ctx.Err() != nil:
 	case err != nil:
-		p.Notices.Post(mechanism, notice.Waiting, fmt.Sprintf("failed to %v; retrying", err))
+		p.Notices.Post(mechanism, health.Waiting, fmt.Sprintf("failed to %v; retrying", err))
 	case d.Text == "":
 		p.Notices.Clear(mechanism)
 	default:

@@ -7,7 +7,7 @@ import (
 
 	"kvd/internal/cluster/replace"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/health/notice"
+	"kvd/internal/health"
 	"kvd/internal/state/member"
 )
 
@@ -91,12 +91,12 @@ func passiveLeader(o *observation) decision {
 	if able := o.Members.Voters().Where(survey.Member.RunsAutopilot).Where(survey.Member.IsReady); len(able) > 0 {
 		volunteer = o.Members.Where(survey.Member.IsUp).Successor(able).ID.String()
 	}
-	return holdf(notice.Blocked, `a voter is missing, but the leader %s %s; run "kvctl move-leader %s"`, leader.Label(), cause, volunteer)
+	return holdf(health.Blocked, `a voter is missing, but the leader %s %s; run "kvctl move-leader %s"`, leader.Label(), cause, volunteer)
 }
 
 // begin decides whether to replace a voter that is down.
 func (r *replacer) begin(o *observation, dead survey.Member) decision {
-	hold := func(state notice.State, format string, args ...any) decision {
+	hold := func(state health.State, format string, args ...any) decision {
 		return holdf(state, "%s is down; %s", dead.Label(), fmt.Sprintf(format, args...))
 	}
 	voters := o.Members.Voters()
@@ -105,18 +105,18 @@ func (r *replacer) begin(o *observation, dead survey.Member) decision {
 	isDead := r.silent.lasted(dead.ID, o.Now, r.Timers.DeadAfter)
 	switch {
 	case voters.Any(survey.Member.IsUnknown):
-		return hold(notice.Waiting, "waiting for %s to confirm that", voters.Where(survey.Member.IsUnknown).Labels())
+		return hold(health.Waiting, "waiting for %s to confirm that", voters.Where(survey.Member.IsUnknown).Labels())
 	case !isDead && len(spares) == 0:
-		return hold(notice.Waiting, "there is no spare to replace it after %s", r.Timers.DeadAfter)
+		return hold(health.Waiting, "there is no spare to replace it after %s", r.Timers.DeadAfter)
 	case !isDead:
-		return hold(notice.Waiting, "a spare replaces it after %s", r.Timers.DeadAfter)
+		return hold(health.Waiting, "a spare replaces it after %s", r.Timers.DeadAfter)
 	case len(spares) == 0:
-		return hold(notice.Blocked, "there is no spare to replace it; %s", spareRemedy(o, dead.IsTieBreaker()))
+		return hold(health.Blocked, "there is no spare to replace it; %s", spareRemedy(o, dead.IsTieBreaker()))
 	case len(opaque) > 0:
-		return hold(notice.Blocked, "%s cannot confirm that, because it runs etcd; "+
+		return hold(health.Blocked, "%s cannot confirm that, because it runs etcd; "+
 			"migrate it to kvd, or replace %s manually", opaque.Labels(), dead.Label())
 	case !dead.RoleKnown && dead.HasRun():
-		return hold(notice.Blocked, "it has never reported its role to the leader, so it may be a tie-breaker; replace it manually")
+		return hold(health.Blocked, "it has never reported its role to the leader, so it may be a tie-breaker; replace it manually")
 	}
 	spare, isReady := r.bestSpare(o, spares, r.Timers.SpareReady)
 	steps, obstacle := replace.Plan(o.Cluster, replace.Request{Old: dead.ID, Spare: spare.ID, Automatic: true})
@@ -124,9 +124,9 @@ func (r *replacer) begin(o *observation, dead survey.Member) decision {
 	case obstacle != nil:
 		return hold(obstacle.State(), "%s", obstacle)
 	case !isReady:
-		return hold(notice.Waiting, "waiting for a spare (%s) to be up to date and connected to all voters", spares.Labels())
+		return hold(health.Waiting, "waiting for a spare (%s) to be up to date and connected to all voters", spares.Labels())
 	case !r.replacedAt.IsZero() && o.Now.Sub(r.replacedAt) < r.Timers.Cooldown:
-		return hold(notice.Waiting, "another voter was replaced less than %s ago", r.Timers.Cooldown)
+		return hold(health.Waiting, "another voter was replaced less than %s ago", r.Timers.Cooldown)
 	}
 	return promotion(steps, spare)
 }
@@ -146,24 +146,24 @@ func (r *replacer) fill(o *observation, v survey.Vacancy) decision {
 		case !isDue && learners.Any(isRunning):
 			return decision{}
 		case !isDue:
-			return holdf(notice.Waiting, "%s; a spare takes its place after %s", what, r.Timers.DeadAfter)
+			return holdf(health.Waiting, "%s; a spare takes its place after %s", what, r.Timers.DeadAfter)
 		case len(learners) > 1:
-			return holdf(notice.Blocked, "%s; several learners (%s) may be its own; remove those that will not start",
+			return holdf(health.Blocked, "%s; several learners (%s) may be its own; remove those that will not start",
 				what, learners.Labels())
 		case len(learners) == 0:
 		case o.Record == 0 && !learners[0].RoleKnown:
-			return holdf(notice.Blocked, "%s; its role was not recorded, so it may be a tie-breaker; replace it manually", what)
+			return holdf(health.Blocked, "%s; its role was not recorded, so it may be a tie-breaker; replace it manually", what)
 		default: // If the host's learner stayed, it could return and promote itself beside the spare.
 			request.Old = learners[0].ID
 		}
 	}
 	spares := sparesFor(o, v.TieBreaker)
 	if len(spares) == 0 {
-		return holdf(notice.Blocked, "%s, but no spare is running; %s", what, spareRemedy(o, v.TieBreaker))
+		return holdf(health.Blocked, "%s, but no spare is running; %s", what, spareRemedy(o, v.TieBreaker))
 	}
 	spare, isReady := r.bestSpare(o, spares, 0)
 	if !isReady {
-		return holdf(notice.Waiting, "%s; waiting for a spare (%s) to be up to date and connected to all voters", what, spares.Labels())
+		return holdf(health.Waiting, "%s; waiting for a spare (%s) to be up to date and connected to all voters", what, spares.Labels())
 	}
 	request.Spare = spare.ID
 	steps, obstacle := replace.Plan(o.Cluster, request)
@@ -175,7 +175,7 @@ func (r *replacer) fill(o *observation, v survey.Vacancy) decision {
 
 func promotion(steps replace.Steps, spare survey.Member) decision {
 	return decision{
-		Steps: steps, State: notice.Acted,
+		Steps: steps, State: health.Acted,
 		Text: "promoted the spare " + spare.Label() + " in place of a dead voter; if no spare is left, add one",
 	}
 }

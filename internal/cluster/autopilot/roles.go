@@ -78,9 +78,6 @@ func (p *Pilot) IsSpare() bool {
 	return self.Learner && p.options.Spare
 }
 
-// IsUndersized reports whether this member is a learner whose quotas are too small for the data.
-func (p *Pilot) IsUndersized() bool { return p.Undersized() }
-
 // CheckLearner returns an error unless a learner confirms that it could serve as a voter now. The
 // leader's record of the learner's progress is not enough, because the record remains after the
 // learner has failed.

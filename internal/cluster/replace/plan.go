@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"kvd/internal/cluster/survey"
-	"kvd/internal/health/notice"
+	"kvd/internal/health"
 	"kvd/internal/state/member"
 )
 
@@ -96,11 +96,11 @@ type Obstacle struct {
 func (o *Obstacle) Error() string { return o.Reason }
 
 // State returns the state of a notice that reports the obstacle.
-func (o *Obstacle) State() notice.State {
+func (o *Obstacle) State() health.State {
 	if o.NeedsOperator {
-		return notice.Blocked
+		return health.Blocked
 	}
-	return notice.Waiting
+	return health.Waiting
 }
 
 func waitf(cause Cause, format string, args ...any) *Obstacle {

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"kvd/internal/cluster/survey"
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 	"kvd/internal/replica/rolling"
 	"kvd/internal/state/member"
 	"kvd/internal/state/quorum"
@@ -156,39 +156,39 @@ func (c *Coordinator) lostAtRestart(s survey.Cluster) survey.Members {
 }
 
 // membershipObstacle returns what the member waits for even if all members are up and connected, or "". A client
-// cannot observe these obstacles, so Symptoms reports them with the returned kind.
-func (c *Coordinator) membershipObstacle(s survey.Cluster) (kind symptom.Kind, awaited string) {
+// cannot observe these obstacles, so Problems reports them with the returned code.
+func (c *Coordinator) membershipObstacle(s survey.Cluster) (code health.Code, awaited string) {
 	self, _ := s.Members.Find(s.Self)
 	joining := s.Members.Where(func(m survey.Member) bool { return m.Learner && !m.Started() })
 	switch vacancy := s.Vacancy(); {
 	case c.IsDisputed():
-		return symptom.RestartBlocked, `the split brain to be resolved, because this member would not start again (see "kvctl doctor")`
+		return health.RestartBlocked, `the split brain to be resolved, because this member would not start again (see "kvctl doctor")`
 	case self.Learner:
 	case vacancy.Phase == survey.Open:
-		return symptom.VoterMissing, vacancy.String()
+		return health.VoterMissing, vacancy.String()
 	// The learner may replace a voter whose removal has left no record, as that by "kvctl member remove".
 	case len(s.Members.Voters()) == 2 && len(joining) > 0 && len(s.Removed) > 0:
-		return symptom.RestartBlocked, fmt.Sprintf(`the learner at %s to join (if it will not, run "kvctl member remove %s")`,
+		return health.RestartBlocked, fmt.Sprintf(`the learner at %s to join (if it will not, run "kvctl member remove %s")`,
 			strings.Join(joining[0].PeerURLs, ","), joining[0].ID)
 	}
 	return "", ""
 }
 
-// Symptoms reports an obstacle for which MayStop would deny its permission, and which no other symptom implies.
+// Problems reports an obstacle for which MayStop would deny its permission, and which no other symptom implies.
 // It does no I/O.
-func (c *Coordinator) Symptoms() symptom.List {
+func (c *Coordinator) Problems() health.Problems {
 	if !c.Serving() { // It may be replaying old membership changes.
 		return nil
 	}
-	kind, awaited := c.membershipObstacle(c.Surveyor.View())
+	code, awaited := c.membershipObstacle(c.Surveyor.View())
 	if wal := c.Surveyor.Replica.Status().Condition.WAL; awaited == "" && wal.Slow && wal.Latency >= blockingLatency {
-		kind = symptom.RestartBlocked
+		code = health.RestartBlocked
 		awaited = fmt.Sprintf("a slow disk: WAL writes take %s", wal.Latency.Round(time.Millisecond))
 	}
 	if awaited == "" {
 		return nil
 	}
-	return symptom.List{{Kind: kind, Text: strings.ToValidUTF8("restarts wait for "+awaited, "?")}}
+	return health.Problems{health.New(code, "awaited", awaited)}
 }
 
 // waitForQuorum returns a non-zero Wait unless the other voters have quorum without this member.
@@ -275,7 +275,7 @@ func (c *Coordinator) unavailable(ctx context.Context) string {
 	case !c.Serving():
 		return "is starting"
 	case blocked: // a barrier would not detect this while all committed entries are applied
-		return "cannot write (" + string(blocker.Kind) + ")"
+		return "cannot write (" + string(blocker.Code) + ")"
 	case !c.Surveyor.Confirm(ctx).Confirmed:
 		return rolling.NotCaughtUp
 	}
@@ -283,6 +283,6 @@ func (c *Coordinator) unavailable(ctx context.Context) string {
 }
 
 // writeBlocker returns the symptom that keeps this member from writing.
-func (c *Coordinator) writeBlocker() (symptom.Symptom, bool) {
-	return c.Surveyor.Replica.Status().Condition.Symptoms().Find(symptom.Kind.BlocksWrites)
+func (c *Coordinator) writeBlocker() (health.Problem, bool) {
+	return c.Surveyor.Replica.Status().Condition.Problems().Find(health.Code.BlocksWrites)
 }

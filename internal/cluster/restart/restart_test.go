@@ -17,7 +17,7 @@ import (
 
 	"kvd/internal/base/clock"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 	"kvd/internal/replica"
 	"kvd/internal/replica/rolling"
 	"kvd/internal/state"
@@ -529,17 +529,17 @@ func TestTwoVotersWaitForJoiningLearnerOrAlarmOnlyAfterARemoval(t *testing.T) {
 			apply(state.Entry{Change: member.Change{Type: raftpb.ConfChangeRemoveNode, ID: 4}.Entry(0)})
 			testkit.Contains(t, c.nodes[0].current().MayStop(t.Context(), false).Wait.Detail, want)
 			if entry.Request == nil {
-				c.nodes[0].expectDenial(symptom.RestartBlocked)
+				c.nodes[0].expectDenial(health.RestartBlocked)
 			}
 		})
 	}
 }
 
 // expectDenial checks that MayStop and a symptom of the given kind name the same obstacle.
-func (n *node) expectDenial(kind symptom.Kind) {
+func (n *node) expectDenial(kind health.Code) {
 	t := n.c.t
 	t.Helper()
-	found := n.current().Symptoms()
+	found := n.current().Problems()
 	p := n.current().MayStop(t.Context(), true)
 	if p.Granted || !found.Has(kind) {
 		t.Fatalf("the symptoms are %v, and the permission is %+v", found, p)
@@ -561,7 +561,7 @@ func TestTwoVotersThatAreLeftOfThreeRestartInTurn(t *testing.T) {
 	withCluster(t, 3, func(t *testing.T, c *cluster) {
 		c.remove(c.nodes[2])
 		first := c.nodes[0].current()
-		if found := first.Symptoms(); found != nil {
+		if found := first.Problems(); found != nil {
 			t.Error(found)
 		}
 		testkit.Contains(t, first.MayStop(t.Context(), true).Note, "two voters needs both")
@@ -605,7 +605,7 @@ func TestNoMemberRestartsDuringASplitBrain(t *testing.T) {
 		c.scheduleAll()
 		c.expect(0, 0)
 		c.nodes[0].expectStatus("the split brain")
-		c.nodes[0].expectDenial(symptom.RestartBlocked)
+		c.nodes[0].expectDenial(health.RestartBlocked)
 		c.with(func() { c.split = false })
 		c.expect(3, 1)
 	})
@@ -616,7 +616,7 @@ func TestNoVoterStopsUntilAVacancyIsFilled(t *testing.T) {
 		record := survey.NewRecord(survey.MembersOf(c.nodes[0].View().Members.Members()), survey.Member{}, false, false)
 		testkit.Must(t, c.commit(state.NewGrant(int64(survey.VacancyLease), int64(record))))
 		testkit.Contains(t, c.nodes[0].current().MayStop(t.Context(), false).Wait.Detail, "a rejoining host to take the place of a removed voter")
-		c.nodes[0].expectDenial(symptom.VoterMissing)
+		c.nodes[0].expectDenial(health.VoterMissing)
 		c.scheduleAll()
 		c.expect(0, 0)
 		c.add(raftpb.ConfChangeAddNode)

@@ -9,6 +9,7 @@ import (
 
 	"kvd/internal/base/clock"
 	"kvd/internal/cluster/procedure"
+	"kvd/internal/health/remedy"
 )
 
 // Rotation reports the progress of a CA rotation to operators.
@@ -135,8 +136,8 @@ func (c Client) FinishRotation(ctx context.Context, o RotateOptions) (r Rotation
 		},
 		Verify: func(context.Context, RotationPlan) error {
 			if r.InProgress() {
-				return errors.New("another CA rotation has begun in the meantime, and was not ended; " +
-					`see "kvctl cluster rotate --status"`)
+				return remedy.Attach(errors.New("another CA rotation has begun in the meantime, and was not ended"),
+					"see ", remedy.Kvctl("cluster rotate --status"))
 			}
 			return nil
 		},

@@ -6,14 +6,14 @@ package remote
 import (
 	"context"
 	"fmt"
-	"slices"
 	"sync"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc"
 
 	"kvd/internal/cluster/survey"
-	"kvd/internal/health/notice"
+	"kvd/internal/doctor"
 	"kvd/internal/replica/peer"
 	"kvd/internal/replica/rolling"
 	"kvd/internal/state/member"
@@ -80,7 +80,7 @@ func (s Surveyor) stateAt(ctx context.Context, url string) (rolling.Member, erro
 func (s Surveyor) Find(ctx context.Context, listed member.Member) survey.Member {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	var status *clientv3.StatusResponse
+	var status *pb.StatusResponse
 	var asking sync.WaitGroup
 	asking.Go(func() { status = s.statusOf(ctx, listed) })
 	asked := s.Ask(ctx, listed)
@@ -95,7 +95,7 @@ func (s Surveyor) Find(ctx context.Context, listed member.Member) survey.Member 
 		m.Role = asked.Role
 	case status != nil && member.ID(status.Header.GetMemberId()) == m.ID:
 		m.Presence = survey.Up
-		m.Role.Spare = slices.Contains(status.Errors, notice.SpareStatus)
+		m.Role.Spare = doctor.ReportIn(status).Spare
 	}
 	return m
 }
@@ -108,13 +108,18 @@ func Absent(listed member.Member) survey.Member {
 }
 
 // statusOf returns the first response from any of a member's client URLs, or nil.
-func (s Surveyor) statusOf(ctx context.Context, m member.Member) *clientv3.StatusResponse {
-	ctx = metadata.AppendToOutgoingContext(ctx, notice.MetadataKey, "true")
+func (s Surveyor) statusOf(ctx context.Context, m member.Member) *pb.StatusResponse {
 	for _, url := range m.ClientURLs {
 		if !survey.Accepts(ctx, url) { // The client would retry until its deadline.
 			continue
 		}
-		if status, err := s.API.Status(ctx, url); err == nil {
+		conn, err := s.API.Dial(url)
+		if err != nil {
+			continue
+		}
+		status, err := doctor.RequestStatus(ctx, conn, grpc.WaitForReady(true))
+		conn.Close()
+		if err == nil {
 			return status
 		}
 	}

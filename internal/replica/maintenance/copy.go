@@ -13,7 +13,7 @@ import (
 	"kvd/internal/base/atomicfile"
 	"kvd/internal/base/bounded"
 	"kvd/internal/base/clock"
-	"kvd/internal/health/notice"
+	"kvd/internal/health"
 	"kvd/internal/state/member"
 )
 
@@ -244,7 +244,7 @@ func (m *Manager) runVerification(ctx context.Context) {
 // configured, and then calls Joined.
 func (m *Manager) waitForPromotion(ctx context.Context) {
 	e := &m.env
-	defer e.Notices.Clear(notice.Promotion)
+	defer e.Notices.Clear(health.Promotion)
 	reason := ""
 	for clock.Sleep(ctx, verifyInterval) == nil {
 		self, known := e.Member.View().Members.Member(e.ID)
@@ -274,19 +274,19 @@ func (m *Manager) promoteSelf(ctx context.Context, self member.Member) error {
 		return errors.New("it has not caught up with the leader")
 	}
 	if m.Undersized() {
-		return errors.New(notice.Undersized)
+		return errors.New(health.New(health.Undersized).WithRemedy())
 	}
 	if _, err := m.VerifyCopy(ctx, e.ID); err != nil {
-		state := notice.Waiting
+		state := health.Waiting
 		if errors.Is(err, ErrCopyDiffers) {
-			state = notice.Blocked
+			state = health.Blocked
 		}
 		if ctx.Err() == nil {
-			e.Notices.Post(notice.Promotion, state, "this member stays a learner: "+err.Error())
+			e.Notices.Post(health.Promotion, state, "this member stays a learner: "+err.Error())
 		}
 		return err
 	}
-	e.Notices.Clear(notice.Promotion)
+	e.Notices.Clear(health.Promotion)
 	ctx, cancel := context.WithTimeout(ctx, e.options.RequestTimeout)
 	defer cancel()
 	return e.Promote(ctx)

@@ -16,7 +16,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/base/clock"
-	"kvd/internal/health/notice"
+	"kvd/internal/health"
 	"kvd/internal/state"
 	"kvd/internal/state/member"
 	"kvd/internal/state/mvcc"
@@ -153,14 +153,14 @@ func TestLearnerPromotesItselfOnlyIfItsDataIsVerified(t *testing.T) {
 	for _, damaged := range [][]member.ID{nil, ids(1, 3)} {
 		synctest.Test(t, func(t *testing.T) {
 			var promoted atomic.Bool
-			board := notice.NewBoard(func(notice.Notice) {})
+			board := health.NewBoard(func(health.Notice) {})
 			defer run(t, withLearner(t, 3, damaged...).newManager(3, Options{}, func(p *Dependencies) {
 				p.Notices = board
 				p.Promote = func(context.Context) error { promoted.Store(true); return nil }
 			}))()
 			time.Sleep(time.Minute)
 			notices := board.Current()
-			blocked := len(notices) == 1 && notices[0].State == notice.Blocked && strings.Contains(notices[0].Text, "n3 and n2")
+			blocked := len(notices) == 1 && notices[0].State == health.Blocked && strings.Contains(notices[0].Text, "n3 and n2")
 			if intact := damaged == nil; promoted.Load() != intact || blocked == intact {
 				t.Errorf("with damage on %v: promoted: %v, notices: %v", damaged, promoted.Load(), notices)
 			}

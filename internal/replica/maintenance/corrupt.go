@@ -12,7 +12,7 @@ import (
 
 	"kvd/internal/base/clock"
 	"kvd/internal/base/metric"
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 	"kvd/internal/state"
 	"kvd/internal/state/member"
 	"kvd/internal/state/mvcc"
@@ -157,7 +157,7 @@ func (c *corruptionChecker) divergence(ctx context.Context, a hashResult, own me
 func (c *corruptionChecker) runCompactions(ctx context.Context) {
 	for clock.Sleep(ctx, c.options.CompactHashCheck) == nil {
 		if c.missing.observe(c.Member.View()) {
-			c.Logger.Warn(missingHashesText + "; " + symptom.HashesMissingRemedy)
+			c.Logger.Warn(health.New(health.HashesMissing).WithRemedy())
 		}
 		if c.leading() != 0 {
 			c.compareCompactions(ctx)

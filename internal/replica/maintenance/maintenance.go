@@ -24,7 +24,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"kvd/internal/health/notice"
+	"kvd/internal/health"
 	"kvd/internal/replica"
 	"kvd/internal/state"
 	"kvd/internal/state/lease"
@@ -138,7 +138,7 @@ type Dependencies struct {
 	// does not exist.
 	Renew func(ctx context.Context, id lease.ID) error
 
-	Notices  *notice.Board         // nil discards notices
+	Notices  *health.Board         // nil discards notices
 	Logger   *slog.Logger          // nil disables logging
 	Registry prometheus.Registerer // nil disables metrics
 }

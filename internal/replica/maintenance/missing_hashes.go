@@ -3,7 +3,7 @@ package maintenance
 import (
 	"sync/atomic"
 
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 	"kvd/internal/state"
 )
 
@@ -42,13 +42,13 @@ func (m *missingHashes) observe(v *state.View) (appeared bool) {
 	return !m.isReported.Swap(report) && report
 }
 
-const missingHashesText = "the members' data is not being compared after compactions, because each one begins " +
-	"before the previous one has finished"
-
-// Symptoms returns the symptoms that the background tasks have found. It is safe for concurrent use.
-func (m *Manager) Symptoms() symptom.List {
-	if !m.checks.missing.isReported.Load() {
-		return nil
+// Problems returns the problems that the background tasks have found. It is safe for concurrent use.
+func (m *Manager) Problems() (all health.Problems) {
+	if m.Undersized() {
+		all = append(all, health.New(health.Undersized))
 	}
-	return symptom.List{{Kind: symptom.HashesMissing, Text: missingHashesText}}
+	if m.checks.missing.isReported.Load() {
+		all = append(all, health.New(health.HashesMissing))
+	}
+	return all
 }

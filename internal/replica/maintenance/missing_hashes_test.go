@@ -9,7 +9,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 	"kvd/internal/state"
 	"kvd/internal/testkit"
 )
@@ -43,7 +43,7 @@ func TestRepeatedCompactionsWithoutAHashAreReported(t *testing.T) {
 			defer run(t, u)()
 			expect := func(when string, want bool) {
 				t.Helper()
-				if got := u.Symptoms().Has(symptom.HashesMissing); got != want {
+				if got := u.Problems().Has(health.HashesMissing); got != want {
 					t.Errorf("%d members, %s: the symptom is %t, want %t", size, when, got, want)
 				}
 			}
@@ -58,7 +58,7 @@ func TestRepeatedCompactionsWithoutAHashAreReported(t *testing.T) {
 				time.Sleep(time.Minute)
 			}
 			expect("after several checks", want)
-			if n := strings.Count(log.String(), symptom.HashesMissingRemedy); (n == 1) != want {
+			if n := strings.Count(log.String(), health.New(health.HashesMissing).WithRemedy()); (n == 1) != want {
 				t.Errorf("%d members: the remedy was logged %d times", size, n)
 			}
 			c.put("a", "3")

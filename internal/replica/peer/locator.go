@@ -17,7 +17,7 @@ import (
 	"kvd/internal/base/atomicfile"
 	"kvd/internal/base/bounded"
 	"kvd/internal/base/clock"
-	"kvd/internal/health/notice"
+	"kvd/internal/health"
 	"kvd/internal/replica/peer/address"
 	"kvd/internal/state/member"
 )
@@ -68,7 +68,7 @@ type LocatorOptions struct {
 	// Obstacle returns the reason why a moved member was denied a certificate for its address, or "".
 	// asClone means that a server with this member's ID responds at its old address.
 	Obstacle func() (reason string, asClone bool)
-	Notices  *notice.Board
+	Notices  *health.Board
 }
 
 // Locator keeps a member connected when peer addresses change. It works in rounds: it asks the
@@ -174,12 +174,12 @@ func (l *Locator) round(ctx context.Context) {
 	}
 	if d.Publish != nil {
 		if err := l.publish(ctx, o, d.Publish); err != nil && ctx.Err() == nil {
-			d.State = notice.Waiting
+			d.State = health.Waiting
 			d.Text = fmt.Sprintf("this member cannot publish its new address yet: %v", err)
 		}
 	}
 	if obstacle != "" && !asClone && o.Moved() && !d.Clone.Isolated() {
-		d.State = notice.Blocked
+		d.State = health.Blocked
 		d.Text = obstacle
 	}
 	l.report(d)
@@ -333,20 +333,20 @@ func (l *Locator) publish(ctx context.Context, o address.Observations, urls []st
 	if err := l.Publish(ctx, urls); err != nil {
 		return err
 	}
-	l.Notices.Post(notice.AddressChange, notice.Acted,
+	l.Notices.Post(health.AddressChange, health.Acted,
 		fmt.Sprintf("changed this member's peer URLs from %s to %s", strings.Join(now.PeerURLs, ","), strings.Join(urls, ",")))
 	return nil
 }
 
 // report posts the most specific reason for not acting.
 func (l *Locator) report(d address.Decision) {
-	if cloneReport := l.transport.directory.currentCloneReport(); cloneReport != "" && d.State != notice.Blocked {
-		d.State = notice.Blocked
+	if cloneReport := l.transport.directory.currentCloneReport(); cloneReport != "" && d.State != health.Blocked {
+		d.State = health.Blocked
 		d.Text = cloneReport
 	}
 	if d.State == "" {
-		l.Notices.Clear(notice.AddressChange)
+		l.Notices.Clear(health.AddressChange)
 	} else {
-		l.Notices.Post(notice.AddressChange, d.State, d.Text)
+		l.Notices.Post(health.AddressChange, d.State, d.Text)
 	}
 }

@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"kvd/internal/base/clock"
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 	"kvd/internal/state/member"
 )
 
@@ -157,29 +157,28 @@ func (p *peer) traceLookup(ctx context.Context, u string) context.Context {
 	})
 }
 
-// Symptoms reports the lookups, connections and snapshot transfers that keep failing. Of the latter two, it
+// Problems reports the lookups, connections and snapshot transfers that keep failing. Of the latter two, it
 // names only one member each.
-func (t *Transport) Symptoms() symptom.List {
+func (t *Transport) Problems() health.Problems {
 	peers := t.recipients.Load().peers
 	all := unresolvedHosts(peers)
-	add := func(kind symptom.Kind, format string, p *peer, err error) {
-		if !all.Has(kind) {
-			text := fmt.Sprintf(format+": %.300v", strings.Join(p.urls.all(), ","), err)
-			all = append(all, symptom.Symptom{Kind: kind, Text: strings.ToValidUTF8(text, "?")})
+	add := func(code health.Code, p *peer, err error) {
+		if !all.Has(code) {
+			all = append(all, health.New(code, "peer", strings.Join(p.urls.all(), ","), "error", fmt.Sprintf("%.300v", err)))
 		}
 	}
 	for _, id := range slices.Sorted(maps.Keys(peers)) {
 		p := peers[id]
 		if err := p.dialError(); err != nil {
-			add(symptom.PeerDialsFail, "new connections to %s fail, although the open ones work", p, err)
+			add(health.PeerDialsFail, p, err)
 		}
 		snapshots := p.failedSnapshots.load()
 		isRetrying := p.snapshot.Load() || time.Since(snapshots.at) < snapshotRetryLimit
 		if snapshots.count > toleratedFailures && isRetrying {
-			add(symptom.SnapshotsFail, "snapshot transfers to %s keep failing", p, snapshots.err)
+			add(health.SnapshotsFail, p, snapshots.err)
 		}
 	}
-	return symptom.Merge(all)
+	return health.Merge(all)
 }
 
 // DialsFail reports whether a member is connected, but new connections to it keep failing.
@@ -196,7 +195,7 @@ func (p *peer) dialError() error {
 }
 
 // unresolvedHosts reports the host names that the latest probes could not resolve.
-func unresolvedHosts(peers map[member.ID]*peer) symptom.List {
+func unresolvedHosts(peers map[member.ID]*peer) health.Problems {
 	var hosts []string
 	for _, p := range peers {
 		if failed := p.unresolved.Load(); failed != nil && slices.Contains(p.urls.all(), failed.url) {
@@ -207,8 +206,7 @@ func unresolvedHosts(peers map[member.ID]*peer) symptom.List {
 		return nil
 	}
 	slices.Sort(hosts)
-	text := "DNS lookups fail for " + strings.Join(slices.Compact(hosts), ", ") + ", so new peer connections fail"
-	return symptom.List{{Kind: symptom.PeerUnresolved, Text: text}}
+	return health.Problems{health.New(health.PeerUnresolved, "hosts", strings.Join(slices.Compact(hosts), health.ListSeparator))}
 }
 
 func (p *peer) sendProbe(ctx context.Context, via *connector, u string) (remote probeResponse, err error) {

@@ -18,7 +18,7 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
@@ -142,7 +142,7 @@ func TestSnapshotsThatKeepFailingAreASymptom(t *testing.T) {
 	connectAll(t, a, b)
 	for i, want := range []bool{false, false, true, false} {
 		a.recipients.Load().peers[b.id].postSnapshot(snapshotMessage(0xa, 0xb), image(t, 1))
-		if found := a.Symptoms(); found.Has(symptom.SnapshotsFail) != want {
+		if found := a.Problems(); found.Has(health.SnapshotsFail) != want {
 			t.Errorf("after %d transfers, the symptoms are %v", i+1, found)
 		}
 	}

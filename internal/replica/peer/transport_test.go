@@ -22,7 +22,7 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/health/symptom"
+	"kvd/internal/health"
 	"kvd/internal/state/member"
 	"kvd/internal/testkit"
 )
@@ -498,7 +498,7 @@ func TestFailingDialsAreReportedOnlyWhileTheMemberIsConnected(t *testing.T) {
 		for range probes {
 			p.probeOnce(&probeResult{}, broken)
 		}
-		if found := transport.Symptoms(); found.Has(symptom.PeerDialsFail) != want {
+		if found := transport.Problems(); found.Has(health.PeerDialsFail) != want {
 			t.Fatalf("the symptoms are %v", found)
 		}
 	}
@@ -506,10 +506,10 @@ func TestFailingDialsAreReportedOnlyWhileTheMemberIsConnected(t *testing.T) {
 	p.status.up()
 	expect(toleratedFailures, false)
 	expect(1, true)
-	testkit.Contains(t, transport.Symptoms()[0].Text, b.url, "no route")
+	testkit.Contains(t, transport.Problems()[0].Text, b.url, "no route")
 	testkit.Eventually(t, "a successful probe clears the symptom", func() bool {
 		p.probeOnce(&probeResult{}, a.links.streams)
-		return len(transport.Symptoms()) == 0
+		return len(transport.Problems()) == 0
 	})
 	expect(toleratedFailures+1, true)
 	p.status.down("read", io.EOF)

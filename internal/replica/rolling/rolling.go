@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"kvd/internal/base/clock"
+	"kvd/internal/health/remedy"
 )
 
 const pollInterval = 250 * time.Millisecond
@@ -133,8 +134,8 @@ func (s *step) run(ctx context.Context) (members []Member, err error) {
 		}
 	}
 	if errors.Is(ctx.Err(), context.DeadlineExceeded) {
-		return nil, fmt.Errorf("timed out after %s (%s); \"kvctl doctor\" and \"systemctl status kvd\" on its host show why",
-			s.Timeout, s.last)
+		return nil, remedy.Attach(fmt.Errorf("timed out after %s (%s)", s.Timeout, s.last),
+			remedy.Kvctl("doctor"), " and ", remedy.Progress(), " on its host show why")
 	}
 	return nil, ctx.Err()
 }

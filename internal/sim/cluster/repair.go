@@ -173,10 +173,16 @@ func (o *operator) reportsSplit(h *history) bool {
 		return false
 	}
 	isSplit := regexp.MustCompile(`(?i)(separate|another|different|second) cluster|several clusters|copy of this cluster`)
-	return slices.ContainsFunc(o.askDoctor(voters[0]), func(f doctor.Finding) bool { return isSplit.MatchString(f.Found) })
+	return slices.ContainsFunc(o.askDoctor(voters[0]), func(f finding) bool { return isSplit.MatchString(f.Found) })
 }
 
-func (o *operator) askDoctor(h *host) (findings []doctor.Finding) {
+// finding is an element of the output of "kvctl doctor -w json".
+type finding struct {
+	Severity      doctor.Severity
+	Found, Remedy string
+}
+
+func (o *operator) askDoctor(h *host) (findings []finding) {
 	output := h.run(commandTimeout, "kvctl doctor -w json"+o.loginFlag()).output
 	_ = json.NewDecoder(strings.NewReader(output)).Decode(&findings) // Without a response, there are none.
 	return findings
@@ -306,7 +312,7 @@ func (o *operator) repairHost(h, via *host) {
 // disarmAlarms follows doctor's advice on alarms.
 func (o *operator) disarmAlarms(h *host) {
 	const disarm = "kvctl alarm disarm"
-	isAdvised := func(f doctor.Finding) bool {
+	isAdvised := func(f finding) bool {
 		return strings.Contains(f.Remedy, disarm) && !strings.Contains(f.Found, "CORRUPT")
 	}
 	if o.now()-h.history().lastWrite > 5*time.Second && slices.ContainsFunc(o.askDoctor(h), isAdvised) {

@@ -101,7 +101,7 @@ func (h *host) timeLeft(file string) time.Duration {
 
 // followDoctor applies the two remedies that the manual expects. Afterward, nothing may be about to expire.
 func (a *aging) followDoctor() {
-	var findings []doctor.Finding
+	var findings []finding
 	if err := json.Unmarshal([]byte(a.signer.run(commandTimeout, "kvctl doctor -w json").output), &findings); err != nil {
 		a.failf(plan.AgedBadly, "read the findings: %v", err)
 	}

@@ -53,7 +53,7 @@ function findings(visitor, signal) {
   const aside = text => h('li', null, h('span'), h('div', null, text));
   let health; // that they were asked for
   let asking = false;
-  const gist = cluster => cluster.health.split(';')[0]; // the rest has durations, which change with every survey
+  const gist = cluster => JSON.stringify([cluster.verdict, cluster.members.map(m => [m.up, m.canWrite, m.waits])]);
   const update = async cluster => {
     if (gist(cluster) !== health) { // the old ones would contradict it
       fill(open, aside(faint('Running checks…')));
@@ -88,19 +88,20 @@ function folded(all) {
 }
 
 // Only commands that change nothing get a copy button.
-const harmless = /^(sudo )?(journalctl|systemctl (status|show)|kvctl (status|doctor|top|endpoint)|kvd (config check|backup (list|verify)))\b/;
+const harmless = /^(sudo )?(journalctl|systemctl (status|show)|(docker|podman|kubectl) logs|kvctl (status|doctor|top|endpoint)|kvd (config check|backup (list|verify)))\b/;
 
-// sentences gives each sentence of a remedy its own line.
-const sentences = remedy => remedy.replace(/^(?!kv)[a-z]/, first => first.toUpperCase()).split(/(?<=\.) (?=[A-Z])/)
-  .map(sentence => h('li', null, sentence.split('`').map((part, i) => i % 2 ? h('code', null, part) : part)));
+// step shows one step of a remedy.
+const step = spans => h('li', null, spans.map(span => span.command ? h('code', null, span.text) : span.text));
 
-// finding shows one. In its remedy commands stand between backticks.
+// finding shows one.
 function finding(f, consequences = []) {
-  const parts = (f.remedy ?? '').split('`');
+  const commands = f.steps.flat().filter(span => span.command && harmless.test(span.text)).map(span => span.text);
+  const first = f.steps[0]?.[0];
+  if (first && !first.command) first.text = first.text.replace(/^(?!kv|etcd)[a-z]/, letter => letter.toUpperCase());
   const colour = { ok: 'well', note: 'faint', warning: 'warn' }[f.severity] ?? 'wrong';
   return h('li', null, badge(colour, f.severity), h('div', null,
     h('p', null, h('strong', null, f.check), ': ', f.found),
     consequences.length > 0 && h('ul', { class: 'consequences', 'aria-label': 'Consequences' }, consequences.map(c => h('li', null, c.found))),
-    f.remedy && h('ul', { class: 'remedy', 'aria-label': 'What to do' }, sentences(f.remedy)),
-    h('div', { class: 'commands' }, [...new Set(parts.filter((part, i) => i % 2 && harmless.test(part)))].map(command))));
+    f.steps.length > 0 && h('ul', { class: 'remedy', 'aria-label': 'What to do' }, f.steps.map(step)),
+    h('div', { class: 'commands' }, [...new Set(commands)].map(command))));
 }

@@ -91,11 +91,11 @@ async function survey(signal) {
     return;
   }
   document.body.classList.remove('stale');
-  const [, state, rest] = cluster.health.match(/^([^:]*)(.*)$/s);
-  const tone = cluster.healthy ? 'well' : state === 'DEGRADED' ? 'warn' : 'wrong';
-  refill(healthBadge, cluster.healthy && placeLink(state, { view: 'cluster' }, go, { class: 'badge well', title: cluster.health.split(';')[0] }));
+  const tone = { healthy: 'well', degraded: 'warn' }[cluster.verdict] ?? 'wrong';
+  const title = cluster.headline + cluster.detail;
+  refill(healthBadge, tone === 'well' && placeLink(cluster.headline, { view: 'cluster' }, go, { class: 'badge well', title }));
   refill(health,
-    h('p', null, h('strong', { class: tone }, state), rest),
+    h('p', null, h('strong', { class: tone }, cluster.headline), cluster.detail),
     faint(`Leader, connected members and alarms unchanged since ${moment(cluster.since).replace(/:\d\d /, ' ')}, as seen by ${visitor.member}`));
   listener?.(cluster);
 }

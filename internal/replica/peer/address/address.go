@@ -13,7 +13,7 @@ import (
 	"strings"
 	"time"
 
-	"kvd/internal/health/notice"
+	"kvd/internal/health"
 	"kvd/internal/state/member"
 	"kvd/internal/transport/localhost"
 )
@@ -98,7 +98,7 @@ type Decision struct {
 	Settle bool
 
 	// State and Text say why the member is not acting. State is empty if there is nothing to say.
-	State notice.State
+	State health.State
 	Text  string
 }
 
@@ -106,7 +106,7 @@ type Decision struct {
 func Decide(o Observations) Decision {
 	d := Decision{Hints: map[member.ID]string{}, Clone: o.cloneStatus()}
 	if d.Clone.Isolated() {
-		d.State = notice.Blocked
+		d.State = health.Blocked
 		d.Text = d.Clone.describe()
 		return d
 	}
@@ -118,7 +118,7 @@ func Decide(o Observations) Decision {
 	o.decideOwnURLs(&d)
 	for _, m := range o.Members {
 		if first, second := o.duplicates(m); second != "" && !o.Rejected {
-			d.State = notice.Blocked
+			d.State = health.Blocked
 			d.Text = DescribeClone(m, first, second)
 		}
 	}

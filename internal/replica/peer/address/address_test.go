@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"kvd/internal/health/notice"
+	"kvd/internal/health"
 	"kvd/internal/state/member"
 )
 
@@ -111,11 +111,11 @@ func TestOnlyChangedAndReachableURLsArePublished(t *testing.T) {
 func TestUnreachableMemberSuggestsMemberUpdate(t *testing.T) {
 	o := moved()
 	o.DialedAt, o.Responses, o.Quorum = nil, []Response{response(new1, 1, 10)}, LongGrace
-	if d := Decide(o); d.Publish != nil || d.State != notice.Waiting {
+	if d := Decide(o); d.Publish != nil || d.State != health.Waiting {
 		t.Errorf("at first: %+v", d)
 	}
 	o.Quorum = SearchTime
-	if d := Decide(o); d.State != notice.Blocked || !strings.Contains(d.Text, "kvctl member update 1 --peer-urls="+new1) {
+	if d := Decide(o); d.State != health.Blocked || !strings.Contains(d.Text, "kvctl member update 1 --peer-urls="+new1) {
 		t.Errorf("later: %+v", d)
 	}
 }
@@ -144,7 +144,7 @@ func TestMembersSwapAddressesThroughAlias(t *testing.T) {
 		t.Fatalf("first step: %+v", d)
 	}
 	o.Members[0].PeerURLs, o.DialedAt = d.Publish, d.Publish
-	if d := Decide(o); d.Publish != nil || d.Settle || d.State != notice.Waiting {
+	if d := Decide(o); d.Publish != nil || d.Settle || d.State != health.Waiting {
 		t.Errorf("while the address is taken: %+v", d)
 	}
 	o.Members[1].PeerURLs = []string{old1}
@@ -158,7 +158,7 @@ func TestCloneStaysIsolatedAfterOriginalStops(t *testing.T) {
 	o.Responses = []Response{copyAt(old1, 10)}
 	o.Clone, o.Responses = Decide(o).Clone, nil
 	d := Decide(o)
-	if d.Clone.Original != old1 || d.Publish != nil || d.State != notice.Blocked || o.Claims() != nil {
+	if d.Clone.Original != old1 || d.Publish != nil || d.State != health.Blocked || o.Claims() != nil {
 		t.Errorf("%+v", d)
 	}
 	if !strings.Contains(d.Text, "delete member/kvd/clone.json") {
@@ -186,7 +186,7 @@ func TestSuspicionIsolatesMemberWithoutVerdict(t *testing.T) {
 		o.Clone = Decide(o).Clone
 		o.Responses, o.Rejected, o.Denied = nil, false, 0
 		d := Decide(o)
-		if !d.Clone.Isolated() || d.Publish != nil || d.State != notice.Blocked || o.Claims() != nil {
+		if !d.Clone.Isolated() || d.Publish != nil || d.State != health.Blocked || o.Claims() != nil {
 			t.Errorf("%s: the member is not isolated: %+v", name, d)
 		}
 		if d.Clone.Original != "" || strings.Contains(d.Text, "delete") {
@@ -233,7 +233,7 @@ func TestMemberRejectsAndReportsCloneOfAnother(t *testing.T) {
 		t.Error("only instance 21 is a clone")
 	}
 	o.Responses = append(o.Responses, response(new2, 2, 21))
-	if d := Decide(o); d.Clone.Isolated() || d.State != notice.Blocked || !strings.Contains(d.Text, "member two runs twice") {
+	if d := Decide(o); d.Clone.Isolated() || d.State != health.Blocked || !strings.Contains(d.Text, "member two runs twice") {
 		t.Errorf("%+v", d)
 	}
 }
@@ -241,15 +241,15 @@ func TestMemberRejectsAndReportsCloneOfAnother(t *testing.T) {
 func TestMovedMemberWithoutQuorumReportsRemedy(t *testing.T) {
 	o := moved()
 	o.Quorum = 0
-	if d := Decide(o); d.State != notice.Waiting || !strings.Contains(d.Text, "has not found member two, member three") {
+	if d := Decide(o); d.State != health.Waiting || !strings.Contains(d.Text, "has not found member two, member three") {
 		t.Errorf("at first: %+v", d)
 	}
 	o.Running = SearchTime
-	if d := Decide(o); d.State != notice.Blocked || !strings.Contains(d.Text, "initial-cluster") {
+	if d := Decide(o); d.State != health.Blocked || !strings.Contains(d.Text, "initial-cluster") {
 		t.Errorf("later: %+v", d)
 	}
 	o.Responses = []Response{response(new2, 0, 0)}
-	if d := Decide(o); d.State != notice.Blocked || !strings.Contains(d.Text, new2+" runs etcd") {
+	if d := Decide(o); d.State != health.Blocked || !strings.Contains(d.Text, new2+" runs etcd") {
 		t.Errorf("beside etcd: %+v", d)
 	}
 }

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"time"
 
-	"kvd/internal/health/notice"
+	"kvd/internal/health"
 	"kvd/internal/state/member"
 )
 
@@ -42,7 +42,7 @@ func (o Observations) decideOwnURLs(d *Decision) {
 		d.State, d.Text = o.describeSearch(self, d.Hints)
 	case Overlap(self.PeerURLs, alias(o.Configured)):
 		if owner, taken := o.registeredAt(o.Configured); taken {
-			d.State = notice.Waiting
+			d.State = health.Waiting
 			d.Text = fmt.Sprintf("this member is registered at %s until %s, which is still registered at this address, "+
 				"has published its new address or is removed",
 				list(self.PeerURLs), label(owner))
@@ -73,9 +73,9 @@ func (o Observations) decidePublication(self member.Member, d *Decision) {
 			d.Publish = alias(o.Configured)
 		}
 	case o.Quorum >= LongGrace:
-		d.State = notice.Waiting
+		d.State = health.Waiting
 		if o.Quorum >= SearchTime {
-			d.State = notice.Blocked
+			d.State = health.Blocked
 		}
 		d.Text = fmt.Sprintf("no member reaches this one at %s, where it is registered, or at %s, which it advertises; "+
 			"check the firewall and initial-advertise-peer-urls; if it has moved and the others run etcd, "+
@@ -112,7 +112,7 @@ func alias(urls []string) (aliases []string) {
 }
 
 // describeSearch says why a moved member has no quorum.
-func (o Observations) describeSearch(self member.Member, hints map[member.ID]string) (notice.State, string) {
+func (o Observations) describeSearch(self member.Member, hints map[member.ID]string) (health.State, string) {
 	var missing []string
 	for _, m := range o.Members {
 		if _, registered := o.registeredResponse(m); m.ID != o.Self && !registered && hints[m.ID] == "" {
@@ -125,19 +125,19 @@ func (o Observations) describeSearch(self member.Member, hints map[member.ID]str
 			"and needs a quorum to find out whether it has moved", list(self.PeerURLs), list(o.Configured))
 	}
 	if len(missing) == 0 {
-		return notice.Waiting, text
+		return health.Waiting, text
 	}
 	text += "; it has not found " + strings.Join(missing, ", ")
 	for _, r := range o.Responses {
 		if _, registered := o.registeredAt([]string{r.URL}); o.inCluster(r) && r.Instance == 0 && !registered {
-			return notice.Blocked, text + fmt.Sprintf("; the member at %s runs etcd, "+
+			return health.Blocked, text + fmt.Sprintf("; the member at %s runs etcd, "+
 				"which cannot follow a move without a quorum; run kvd there", r.URL)
 		}
 	}
 	if o.Running < SearchTime {
-		return notice.Waiting, text
+		return health.Waiting, text
 	}
-	return notice.Blocked, text + "; start them, or if they have moved too, " +
+	return health.Blocked, text + "; start them, or if they have moved too, " +
 		"list their new peer URLs in initial-cluster and restart this member"
 }
 

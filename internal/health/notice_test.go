@@ -1,4 +1,4 @@
-package notice
+package health
 
 import (
 	"slices"
@@ -27,17 +27,4 @@ func TestARepeatedReasonIsAnnouncedOnceAndAnActionExpires(t *testing.T) {
 			t.Errorf("got %v, want no notice", got)
 		}
 	})
-}
-
-func TestNoticesSurviveTheStatusResponse(t *testing.T) {
-	sent := Notice{AddressChange, Blocked, "a clone runs at 10.0.0.9: stop it"}
-	if got, ok := ParseStatusError(sent.StatusError()); !ok || got != sent {
-		t.Errorf("got %v, %t, want %v", got, ok, sent)
-	}
-	if got, _ := ParseStatusError(Notice{"future", "paused", "text"}.StatusError()); got.State != Waiting {
-		t.Errorf("an unknown state became %q, want %q", got.State, Waiting)
-	}
-	if _, ok := ParseStatusError("etcdserver: no leader: a: b"); ok {
-		t.Error("an error of etcd was parsed as a notice")
-	}
 }

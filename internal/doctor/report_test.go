@@ -15,11 +15,11 @@ func TestClockOffsetExcludesTheResponseLatency(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			c := Client{Get: func(context.Context, string, string) (*http.Response, error) {
 				time.Sleep(10 * time.Second) // the request's delay
-				header := http.Header{"Date": {time.Now().Add(off).UTC().Format(http.TimeFormat)}}
+				header := http.Header{"Date": {time.Now().Add(off).UTC().Format(http.TimeFormat)}, "Content-Type": {"application/json"}}
 				time.Sleep(10 * time.Second) // the response's delay
-				return &http.Response{StatusCode: http.StatusOK, Header: header, Body: io.NopCloser(strings.NewReader(""))}, nil
+				return &http.Response{StatusCode: http.StatusOK, Header: header, Body: io.NopCloser(strings.NewReader(`{"facts":{}}`))}, nil
 			}}
-			if m, err := c.metrics(t.Context(), "member"); err != nil || m.clockAhead != want {
+			if m, err := c.facts(t.Context(), "member"); err != nil || m.clockAhead != want {
 				t.Errorf("a clock that is %v ahead: %+v, %v", off, m, err)
 			}
 		})
