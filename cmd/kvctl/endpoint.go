@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"strconv"
 	"strings"
-	"sync"
 
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
@@ -14,6 +13,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/base/parallel"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/replica/rolling"
 )
@@ -102,13 +102,8 @@ func runEndpointHealth(p *program, cmd *cobra.Command, _ []string) error {
 	if err != nil {
 		return err
 	}
-	var asked sync.WaitGroup
-	a := make(healthView, len(endpoints))
 	connectorFor := s.PerEndpoint()
-	for i, e := range endpoints {
-		asked.Go(func() { a[i] = checkHealth(connectorFor(e), e) })
-	}
-	asked.Wait()
+	a := healthView(parallel.Map(endpoints, func(e string) apiclient.Health { return checkHealth(connectorFor(e), e) }))
 
 	var failure error
 	var unhealthy []string

@@ -6,13 +6,13 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/base/parallel"
 	"kvd/internal/base/prose"
 	"kvd/internal/base/table"
 	"kvd/internal/base/terminal/progress"
@@ -40,20 +40,16 @@ func runTopUsers(p *program, cmd *cobra.Command, o *topOptions) error {
 	}
 	ctx, cancel := cli.InterruptContext()
 	defer cancel()
-	a := usageView{topOptions: o, endpoints: make([]endpointUsage, len(endpoints))}
 	connectorFor := s.PerEndpoint()
-	var sampling sync.WaitGroup
-	for i, endpoint := range endpoints {
-		sampling.Go(func() {
-			e := endpointUsage{Endpoint: endpoint}
-			e.Report, e.err = sampleUsage(ctx, connectorFor(endpoint), endpoint, o.duration)
-			if e.err != nil {
-				e.Error = e.err.Error()
-			}
-			a.endpoints[i] = e
-		})
-	}
-	sampling.Wait()
+	a := usageView{topOptions: o}
+	a.endpoints = parallel.Map(endpoints, func(endpoint string) endpointUsage {
+		e := endpointUsage{Endpoint: endpoint}
+		e.Report, e.err = sampleUsage(ctx, connectorFor(endpoint), endpoint, o.duration)
+		if e.err != nil {
+			e.Error = e.err.Error()
+		}
+		return e
+	})
 	var failure error
 	for _, e := range a.endpoints {
 		if e.err == nil {

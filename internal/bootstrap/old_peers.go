@@ -7,8 +7,8 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"sync"
 
+	"kvd/internal/base/parallel"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
 )
@@ -68,12 +68,7 @@ func (m migration) checkPeerVersions(ctx context.Context, o *Options, members []
 		return nil
 	}
 	o.Progress("asking the other members for their versions")
-	reported := make([]peer.Versions, len(others))
-	var asking sync.WaitGroup
-	for i, other := range others {
-		asking.Go(func() { reported[i] = m.askVersions(ctx, o, other.PeerURLs) })
-	}
-	asking.Wait()
+	reported := parallel.Map(others, func(other member.Member) peer.Versions { return m.askVersions(ctx, o, other.PeerURLs) })
 	for i, other := range others {
 		if err := checkServerVersion(strings.Join(other.PeerURLs, ","), reported[i].Server); err != nil {
 			return err

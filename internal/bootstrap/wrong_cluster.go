@@ -8,9 +8,9 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"sync"
 
 	"kvd/internal/base/atomicfile"
+	"kvd/internal/base/parallel"
 	"kvd/internal/cluster/hoststate"
 	"kvd/internal/state/member"
 	"kvd/internal/state/quorum"
@@ -74,18 +74,14 @@ func (q peerQuery) checkOtherCluster(at string, r member.Report, own member.Clus
 // respond are ignored.
 func (q peerQuery) queryAll(ctx context.Context, seeds []Seed, check func(url string, r member.Report) error) error {
 	urls := q.otherURLs(seeds)
-	found := make([]error, len(urls))
 	limited, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	var asking sync.WaitGroup
-	for i, u := range urls {
-		asking.Go(func() {
-			if r, err := q.peers.Report(limited, u); err == nil {
-				found[i] = check(u, r)
-			}
-		})
-	}
-	asking.Wait()
+	found := parallel.Map(urls, func(u string) error {
+		if r, err := q.peers.Report(limited, u); err == nil {
+			return check(u, r)
+		}
+		return nil
+	})
 	return cmp.Or(q.firstBlockingError(seeds, urls, found), ctx.Err())
 }
 

@@ -13,8 +13,10 @@ import (
 	"kvd/internal/base/atomicfile"
 	"kvd/internal/base/bounded"
 	"kvd/internal/base/clock"
+	"kvd/internal/base/parallel"
 	"kvd/internal/config"
 	"kvd/internal/credential"
+	"kvd/internal/state/member"
 )
 
 // authentication holds the components that identify callers.
@@ -119,18 +121,14 @@ func (m *memberRole) importTokensInUse(ctx context.Context) error {
 	interval := min(max(simple.TTL()/4, time.Second), maxTokenExchangeInterval)
 	for {
 		key := m.tokenKey()
-		var fetching sync.WaitGroup
-		for _, other := range m.replica.View().Members.Members() {
+		parallel.Each(m.replica.View().Members.Members(), func(_ int, other member.Member) {
 			if key == nil || other.ID == m.opened.ID {
-				continue
+				return
 			}
-			fetching.Go(func() {
-				if signed, err := m.transport.Client().TokensInUse(ctx, other.PeerURLs); err == nil {
-					simple.ImportUses(key, signed)
-				}
-			})
-		}
-		fetching.Wait()
+			if signed, err := m.transport.Client().TokensInUse(ctx, other.PeerURLs); err == nil {
+				simple.ImportUses(key, signed)
+			}
+		})
 		if clock.Sleep(ctx, interval) != nil {
 			return nil
 		}

@@ -17,6 +17,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/base/clock"
+	"kvd/internal/base/parallel"
 	"kvd/internal/base/prose"
 	"kvd/internal/bootstrap/autorejoin"
 	"kvd/internal/client/apiclient"
@@ -197,14 +198,12 @@ func listedPeers(ctx context.Context, c *config.Config, self member.ID, members 
 	if !hasManagedCertificates(c) {
 		return urls
 	}
-	resolved := make([][]string, len(members))
-	var lookups sync.WaitGroup
-	for i, m := range members {
-		if m.ID != self && m.Started() {
-			lookups.Go(func() { resolved[i] = resolveName(ctx, m) })
+	resolved := parallel.Map(members, func(m member.Member) []string {
+		if m.ID == self || !m.Started() {
+			return nil
 		}
-	}
-	lookups.Wait()
+		return resolveName(ctx, m)
+	})
 	return append(urls, slices.Concat(resolved...)...)
 }
 

@@ -9,12 +9,12 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"time"
 	"unicode"
 
 	"kvd/internal/base/clock"
+	"kvd/internal/base/parallel"
 	"kvd/internal/base/pemfile"
 	"kvd/internal/bootstrap"
 	"kvd/internal/config"
@@ -217,25 +217,14 @@ func (w *splitBrainWatch) exchangeWith(
 		}
 		return theirs, err
 	}
-	isGone := make([]bool, len(members))
-	var requests sync.WaitGroup
-	for i, m := range members {
-		requests.Go(func() {
-			theirs, err := firstResponse(ctx, m.PeerURLs, exchange)
-			if errors.Is(err, peer.ErrRemoved) {
-				theirs = peer.Side{Cluster: w.id}
-				err = nil
-			}
-			isGone[i] = err == nil && !w.observe(theirs)
-		})
-	}
-	requests.Wait()
-	for i, m := range members {
-		if isGone[i] {
-			gone = append(gone, m)
+	return parallel.Filter(members, func(m member.Member) bool {
+		theirs, err := firstResponse(ctx, m.PeerURLs, exchange)
+		if errors.Is(err, peer.ErrRemoved) {
+			theirs = peer.Side{Cluster: w.id}
+			err = nil
 		}
-	}
-	return gone
+		return err == nil && !w.observe(theirs)
+	})
 }
 
 // exchangeWithFormer asks the members that the recovery has removed, and forgets those that cannot return.

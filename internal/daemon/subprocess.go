@@ -19,6 +19,7 @@ import (
 	"time"
 
 	"kvd/internal/base/clock"
+	"kvd/internal/base/parallel"
 	"kvd/internal/base/prose"
 	"kvd/internal/limit/memlimit"
 )
@@ -260,9 +261,7 @@ func GuardChild(errs io.Writer) (stop func()) {
 	// privilege and no system call that the unit filters. If /proc is missing, the other safeguards
 	// still apply.
 	_ = os.WriteFile("/proc/self/oom_score_adj", []byte("1000"), 0)
-	ctx, cancel := context.WithCancel(context.Background())
-	var watching sync.WaitGroup
-	watching.Go(func() {
+	return parallel.Start(context.Background(), func(ctx context.Context) {
 		for range clock.NowAndEvery(ctx, memlimit.PollInterval) {
 			if memlimit.RuntimeUsage() > allowance {
 				fmt.Fprintf(errs, "Error: the child process needs more than the %s that the member can spare\n", prose.Bytes(allowance))
@@ -270,8 +269,4 @@ func GuardChild(errs io.Writer) (stop func()) {
 			}
 		}
 	})
-	return func() {
-		cancel()
-		watching.Wait()
-	}
 }

@@ -9,9 +9,9 @@ import (
 	"encoding/json"
 	"errors"
 	"net/http"
-	"sync"
 	"time"
 
+	"kvd/internal/base/parallel"
 	"kvd/internal/state/member"
 )
 
@@ -119,11 +119,7 @@ func askEach[A any](
 	defer cancel()
 	responses := make([]A, len(all))
 	errs := make([]error, len(all))
-	var requests sync.WaitGroup
-	for i, m := range all {
-		requests.Go(func() { responses[i], errs[i] = ask(ctx, m) })
-	}
-	requests.Wait()
+	parallel.Each(all, func(i int, m member.Member) { responses[i], errs[i] = ask(ctx, m) })
 	return responses, errs
 }
 

@@ -9,10 +9,10 @@ import (
 	"maps"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"kvd/internal/base/clock"
+	"kvd/internal/base/parallel"
 	"kvd/internal/pki/adminclient"
 	"kvd/internal/pki/clientcert"
 	"kvd/internal/state/member"
@@ -115,29 +115,18 @@ func (f *Fleet) AwaitRevocations(ctx context.Context, a *CA, all []member.Member
 }
 
 func (f *Fleet) awaitRevoked(ctx context.Context, list Revoked, all []member.Member) (pending []member.Member) {
-	confirmed := make([]bool, len(all))
-	var polls sync.WaitGroup
-	for i, m := range all {
-		polls.Go(func() {
-			for range clock.NowAndEvery(ctx, revocationPollInterval) {
-				loaded, err := f.read(ctx, m)
-				if err != nil {
-					return
-				}
-				if missing, err := list.missingIn(loaded); missing == "" {
-					confirmed[i] = err == nil
-					return
-				}
+	return parallel.Filter(all, func(m member.Member) (isPending bool) {
+		for range clock.NowAndEvery(ctx, revocationPollInterval) {
+			loaded, err := f.read(ctx, m)
+			if err != nil {
+				return true
 			}
-		})
-	}
-	polls.Wait()
-	for i, m := range all {
-		if !confirmed[i] {
-			pending = append(pending, m)
+			if missing, err := list.missingIn(loaded); missing == "" {
+				return err != nil
+			}
 		}
-	}
-	return pending
+		return true
+	})
 }
 
 // missingRevocations returns a reason for renewal if a member's revocation list lacks a revoked

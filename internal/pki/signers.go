@@ -9,29 +9,26 @@ import (
 	"strings"
 	"sync"
 
+	"kvd/internal/base/parallel"
 	"kvd/internal/state/member"
 )
 
 // survey fetches the keyring status of all other members concurrently. The result omits unreachable
 // members. A member without a keyring, such as an etcd member, has the zero status.
 func (f *Fleet) survey(ctx context.Context, all []member.Member, own version) map[member.ID]keyringStatus {
-	var wg sync.WaitGroup
 	var mu sync.Mutex
 	seen := map[member.ID]keyringStatus{}
-	for _, m := range all {
+	parallel.Each(all, func(_ int, m member.Member) {
 		if m.ID == f.Self {
-			continue
+			return
 		}
-		wg.Go(func() {
-			s, err := CallPeer[keyringStatus](ctx, f.Remote, m, statusEndpoint, own)
-			if err == nil || errors.Is(err, errors.ErrUnsupported) {
-				mu.Lock()
-				defer mu.Unlock()
-				seen[m.ID] = s
-			}
-		})
-	}
-	wg.Wait()
+		s, err := CallPeer[keyringStatus](ctx, f.Remote, m, statusEndpoint, own)
+		if err == nil || errors.Is(err, errors.ErrUnsupported) {
+			mu.Lock()
+			defer mu.Unlock()
+			seen[m.ID] = s
+		}
+	})
 	return seen
 }
 

@@ -9,12 +9,12 @@ import (
 	"net/url"
 	"slices"
 	"strings"
-	"sync"
 
 	"github.com/dustin/go-humanize/english"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"kvd/internal/base/parallel"
 	"kvd/internal/base/pemfile"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/cluster/survey"
@@ -94,19 +94,8 @@ func (s *clusterState) next(signs bool) string {
 }
 
 // unreachable returns the members to which this host cannot connect at any peer URL.
-func unreachable(ctx context.Context, all []pki.Peer) (closed []pki.Peer) {
-	open := make([]bool, len(all))
-	var dialing sync.WaitGroup
-	for i, peer := range all {
-		dialing.Go(func() { open[i] = survey.Accepts(ctx, peer.PeerURLs...) })
-	}
-	dialing.Wait()
-	for i, peer := range all {
-		if !open[i] {
-			closed = append(closed, peer)
-		}
-	}
-	return closed
+func unreachable(ctx context.Context, all []pki.Peer) []pki.Peer {
+	return parallel.Filter(all, func(peer pki.Peer) bool { return !survey.Accepts(ctx, peer.PeerURLs...) })
 }
 
 // warnOfClosedPorts warns about members that the new member will not be able to reach. It runs

@@ -6,10 +6,10 @@ import (
 	"fmt"
 	"net"
 	"net/url"
-	"sync"
 	"time"
 
 	"kvd/internal/base/clock"
+	"kvd/internal/base/parallel"
 	"kvd/internal/pki"
 	"kvd/internal/state/member"
 )
@@ -106,11 +106,8 @@ func (r *joinRequest) serveIdentity(ctx context.Context) (stop func(), err error
 	if err != nil {
 		return nil, fmt.Errorf("listen on the peer address %s: %w", at.Host, err)
 	}
-	ctx, cancel := context.WithCancel(ctx)
-	var serving sync.WaitGroup
 	// If serving fails, the cluster cannot connect back, and its response to the join request says so.
-	serving.Go(func() { r.client.ServeIdentity(ctx, l) }) //nolint:errcheck // the cluster's response reports a failure
-	return func() { cancel(); serving.Wait() }, nil
+	return parallel.Start(ctx, func(ctx context.Context) { _ = r.client.ServeIdentity(ctx, l) }), nil
 }
 
 // send repeats the request until the cluster has issued this host's certificates.

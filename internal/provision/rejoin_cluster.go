@@ -13,6 +13,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/raft/v3/raftpb"
 
+	"kvd/internal/base/parallel"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/client/apiclient/memberlist"
 	"kvd/internal/cluster/survey"
@@ -44,24 +45,18 @@ func dialOneCluster(ctx context.Context, c apiclient.Credentials, endpoints []st
 		all []member.Member
 		err error
 	}
-	replies := make([]reply, len(endpoints))
-	var asking sync.WaitGroup
-	for i, e := range endpoints {
-		asking.Go(func() {
-			r := &replies[i]
-			if strings.HasPrefix(e, "http") && !survey.Accepts(ctx, e) {
-				r.err = context.DeadlineExceeded // The client would retry until its deadline.
-				return
-			}
-			d, err := dialCluster(ctx, c, []string{e}, own)
-			r.err = err
-			if err == nil {
-				defer d.close()
-				r.id, r.all, r.err = d.members(clientv3.WithRequireLeader(ctx))
-			}
-		})
-	}
-	asking.Wait()
+	replies := parallel.Map(endpoints, func(e string) reply {
+		if strings.HasPrefix(e, "http") && !survey.Accepts(ctx, e) {
+			return reply{err: context.DeadlineExceeded} // The client would retry until its deadline.
+		}
+		d, err := dialCluster(ctx, c, []string{e}, own)
+		if err != nil {
+			return reply{err: err}
+		}
+		defer d.close()
+		id, all, err := d.members(clientv3.WithRequireLeader(ctx))
+		return reply{id, all, err}
+	})
 	var serving []string
 	var first reply
 	for i, r := range replies {

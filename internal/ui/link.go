@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"kvd/internal/api/httpapi"
+	"kvd/internal/base/parallel"
 	"kvd/internal/transport/listen"
 )
 
@@ -103,9 +104,7 @@ func (l *loopback) listenLocked(handler http.Handler, log *slog.Logger) error {
 	l.address = ports[0].Addr().String()
 	log = log.With("address", l.address)
 	log.Info("serving the web UI on a loopback port for single-use links")
-	ctx, cancel := context.WithCancel(context.Background())
-	var serving sync.WaitGroup
-	serving.Go(func() {
+	l.stop = parallel.Start(context.Background(), func(ctx context.Context) {
 		prepare := func(server *http.Server) {
 			Prepare(server)
 			server.ErrorLog = slog.NewLogLogger(log.Handler(), slog.LevelDebug)
@@ -115,7 +114,6 @@ func (l *loopback) listenLocked(handler http.Handler, log *slog.Logger) error {
 		}
 		log.Info("closed the loopback port of the web UI")
 	})
-	l.stop = func() { cancel(); serving.Wait() }
 	return nil
 }
 

@@ -10,10 +10,10 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"kvd/internal/api"
+	"kvd/internal/base/parallel"
 	"kvd/internal/base/shell"
 	"kvd/internal/client/browse"
 )
@@ -124,10 +124,7 @@ func (s *Server) preview(ctx context.Context, v api.UIUser, args []string) (_ []
 	if err != nil {
 		return nil, err
 	}
-	var serving sync.WaitGroup
-	defer serving.Wait()
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	serving.Go(func() { v.Serve(ctx, l) }) //nolint:errcheck // the child process reports the connection error
+	stop := parallel.Start(ctx, func(ctx context.Context) { _ = v.Serve(ctx, l) }) // The child process reports a connection error.
+	defer stop()
 	return s.d.Backup.Run(ctx, nil, append(args, "--endpoints=unix://"+socket)...)
 }

@@ -19,6 +19,7 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 
 	"kvd/internal/api"
+	"kvd/internal/base/parallel"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/doctor"
 	"kvd/internal/transport/localhost"
@@ -154,10 +155,7 @@ func (s *Server) doctorClient(ctx context.Context, v api.UIUser, token string) (
 			}
 		}
 	}
-	ctx, cancel := context.WithCancel(ctx)
-	var serving sync.WaitGroup
-	serving.Go(func() { v.Serve(ctx, r.inProcess) }) //nolint:errcheck // an in-process listener does not fail
-	return c, func() { cancel(); serving.Wait() }
+	return c, parallel.Start(ctx, func(ctx context.Context) { _ = v.Serve(ctx, r.inProcess) }) // An in-process listener does not fail.
 }
 
 // routes connects to the members, in-process or over the network.

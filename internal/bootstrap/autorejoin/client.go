@@ -5,9 +5,9 @@ import (
 	"encoding/json"
 	"errors"
 	"log/slog"
-	"sync"
 	"time"
 
+	"kvd/internal/base/parallel"
 	"kvd/internal/bootstrap"
 	"kvd/internal/pki"
 	"kvd/internal/replica/peer"
@@ -68,19 +68,14 @@ func (c client) send(ctx context.Context, urls []string, q request) (a response,
 func (c client) observe(ctx context.Context, seeds []bootstrap.Seed, q request, enough func(Peer) bool) []Peer {
 	ctx, cancel := context.WithTimeout(ctx, observeTimeout)
 	defer cancel()
-	peers := make([]Peer, len(seeds))
-	var asking sync.WaitGroup
-	for i, seed := range seeds {
-		asking.Go(func() {
-			peers[i] = c.ask(ctx, seed.PeerURLs, q)
-			peers[i].Name = seed.Name
-			if enough(peers[i]) {
-				cancel()
-			}
-		})
-	}
-	asking.Wait()
-	return peers
+	return parallel.Map(seeds, func(seed bootstrap.Seed) Peer {
+		p := c.ask(ctx, seed.PeerURLs, q)
+		p.Name = seed.Name
+		if enough(p) {
+			cancel()
+		}
+		return p
+	})
 }
 
 // ask returns the state of one peer.

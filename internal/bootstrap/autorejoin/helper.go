@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"kvd/internal/base/parallel"
 	"kvd/internal/cluster/replace"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/health"
@@ -165,18 +166,14 @@ func (h *Helper) isAtURLs(ctx context.Context, asking Self, urls []string) bool 
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	// A URL that does not respond must not use up the time of the others.
-	found := make(chan bool, len(urls))
-	var probes sync.WaitGroup
-	for _, url := range urls {
-		probes.Go(func() {
-			a, err := client{peers: h.Peers}.send(ctx, []string{url}, request{})
-			if err == nil && a.Instance != "" && a.Instance == asking.Instance {
-				found <- true
-				cancel()
-			}
-		})
-	}
-	probes.Wait()
+	found := parallel.Filter(urls, func(url string) bool {
+		a, err := client{peers: h.Peers}.send(ctx, []string{url}, request{})
+		isAsker := err == nil && a.Instance != "" && a.Instance == asking.Instance
+		if isAsker {
+			cancel()
+		}
+		return isAsker
+	})
 	return len(found) > 0
 }
 

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"kvd/internal/base/clock"
+	"kvd/internal/base/parallel"
 	"kvd/internal/cluster/replace"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/health"
@@ -276,10 +277,6 @@ func (p *Pilot) AnnouncePin(ctx context.Context, leader member.ID) {
 	if p.options.Priority == survey.DefaultPriority && !others.Any(mayHavePriority) {
 		return
 	}
-	var requests sync.WaitGroup
-	for _, m := range others {
-		// A member that misses the pin applies the priorities, which is safe.
-		requests.Go(func() { p.PinLeader(ctx, m.Member, leader) }) //nolint:errcheck // see above
-	}
-	requests.Wait()
+	// A member that misses the pin applies the priorities, which is safe.
+	parallel.Each(others, func(_ int, m survey.Member) { p.PinLeader(ctx, m.Member, leader) }) //nolint:errcheck // see above
 }

@@ -12,6 +12,7 @@ import (
 	"syscall"
 	"time"
 
+	"kvd/internal/base/parallel"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
 	"kvd/internal/transport/httpproxy"
@@ -101,11 +102,7 @@ func (o Observer) probeFormerAddress(ctx context.Context, client Prober, others 
 // Probe asks the members concurrently, through their peer ports.
 func Probe(ctx context.Context, client Prober, members []member.Member) Members {
 	all := MembersOf(members)
-	var probes sync.WaitGroup
-	for i := range all {
-		probes.Go(func() { all[i].probe(ctx, client) })
-	}
-	probes.Wait()
+	parallel.Each(all, func(i int, _ Member) { all[i].probe(ctx, client) })
 	return all
 }
 
@@ -178,23 +175,18 @@ func hasQuorum(ctx context.Context, client Client, url string) bool {
 // responded. A member that reports the caller as removed counts too, because its cluster has continued.
 // Unlike Probe, WithQuorum waits for a member that has no leader, because an election may be under way.
 func WithQuorum(ctx context.Context, client Client, cluster member.ClusterID, members Members) Members {
-	all := slices.Clone(members)
-	var probes sync.WaitGroup
-	for i := range all {
-		m := &all[i]
-		probes.Go(func() {
-			at := slices.IndexFunc(m.PeerURLs, func(url string) bool {
-				report, err := client.Report(ctx, url)
-				isInCluster := err == nil && report.Cluster == cluster
-				return errors.Is(err, peer.ErrRemoved) || isInCluster && hasQuorum(ctx, client, url)
-			})
-			m.HasQuorum = at >= 0
-			if m.HasQuorum {
-				m.PeerURLs = []string{m.PeerURLs[at]}
-			}
+	var all Members = parallel.Map(members, func(m Member) Member {
+		at := slices.IndexFunc(m.PeerURLs, func(url string) bool {
+			report, err := client.Report(ctx, url)
+			isInCluster := err == nil && report.Cluster == cluster
+			return errors.Is(err, peer.ErrRemoved) || isInCluster && hasQuorum(ctx, client, url)
 		})
-	}
-	probes.Wait()
+		m.HasQuorum = at >= 0
+		if m.HasQuorum {
+			m.PeerURLs = []string{m.PeerURLs[at]}
+		}
+		return m
+	})
 	return all.Where(func(m Member) bool { return m.HasQuorum })
 }
 

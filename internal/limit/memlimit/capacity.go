@@ -3,6 +3,7 @@ package memlimit
 import (
 	"bytes"
 	"cmp"
+	"context"
 	"fmt"
 	"math"
 	"path/filepath"
@@ -10,10 +11,11 @@ import (
 	"runtime/metrics"
 	"slices"
 	"strconv"
-	"sync"
 	"time"
 
 	"kvd/internal/base/bounded"
+	"kvd/internal/base/clock"
+	"kvd/internal/base/parallel"
 	"kvd/internal/base/prose"
 )
 
@@ -105,17 +107,8 @@ func (c Capacity) Guard(usage func() int64, fail func(error)) (stop func()) {
 	if c.loadLimit > 0 {
 		debug.SetMemoryLimit(c.loadLimit) // Make the collector run, so that garbage does not count.
 	}
-	done := make(chan struct{})
-	var watching sync.WaitGroup
-	watching.Go(func() {
-		tick := time.NewTicker(PollInterval)
-		defer tick.Stop()
-		for {
-			select {
-			case <-done:
-				return
-			case <-tick.C:
-			}
+	stopWatching := parallel.Start(context.Background(), func(ctx context.Context) {
+		for range clock.Every(ctx, PollInterval) {
 			if n := usage(); n > c.MaxUsage {
 				fail(fmt.Errorf("the database does not fit into memory: %s of %s (%s) are in use, and the index is not fully loaded; "+
 					"give this member more memory, then delete keys and compact", prose.Bytes(n), prose.Bytes(c.bytes), c.from))
@@ -124,8 +117,7 @@ func (c Capacity) Guard(usage func() int64, fail func(error)) (stop func()) {
 		}
 	})
 	return func() {
-		close(done)
-		watching.Wait()
+		stopWatching()
 		if c.loadLimit > 0 {
 			debug.SetMemoryLimit(math.MaxInt64)
 		}

@@ -4,10 +4,10 @@ import (
 	"context"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"kvd/internal/base/clock"
+	"kvd/internal/base/parallel"
 	"kvd/internal/state/member"
 	"kvd/internal/systemd"
 )
@@ -22,9 +22,7 @@ const (
 // ExtendDefaultTimeout keeps systemd's default timeout from ending the start of this process, which may
 // have to wait for other hosts. A timeout that the unit sets itself stays in effect. The caller must call stop.
 func ExtendDefaultTimeout(ctx context.Context, n systemd.Notifier) (stop func()) {
-	ctx, cancel := context.WithCancel(ctx)
-	var extending sync.WaitGroup
-	extending.Go(func() {
+	return parallel.Start(ctx, func(ctx context.Context) {
 		if !n.Starting() || setsStartTimeout(ctx, ownCgroups()) {
 			return
 		}
@@ -35,10 +33,6 @@ func ExtendDefaultTimeout(ctx context.Context, n systemd.Notifier) (stop func())
 			n.ExtendTimeout(startExtension) //nolint:errcheck // it is repeated
 		}
 	})
-	return func() {
-		cancel()
-		extending.Wait()
-	}
 }
 
 // setsStartTimeout reports whether the service in the given cgroups sets its start timeout. It assumes so if

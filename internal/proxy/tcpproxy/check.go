@@ -6,9 +6,9 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
-	"sync"
 	"time"
 
+	"kvd/internal/base/parallel"
 	"kvd/internal/base/pemfile"
 )
 
@@ -58,24 +58,20 @@ func (p *Proxy) rediscover(ctx context.Context) {
 
 // checkAll concurrently checks all endpoints that are inactive or require certificate verification.
 func (p *Proxy) checkAll(ctx context.Context) {
-	var tries sync.WaitGroup
-	for _, t := range p.targets.toCheck() {
-		tries.Go(func() {
-			active := p.targets.isActive(t)
-			err := p.check(ctx, t)
-			switch {
-			case ctx.Err() != nil:
-			case err != nil && active:
-				p.failed(t, err)
-			case err != nil:
-				p.log.Warn("failed to activate endpoint (stay inactive for another interval)",
-					"address", t.address(), "interval", p.o.RetryDelay, "error", err)
-			default:
-				p.activated(t)
-			}
-		})
-	}
-	tries.Wait()
+	parallel.Each(p.targets.toCheck(), func(_ int, t *target) {
+		active := p.targets.isActive(t)
+		err := p.check(ctx, t)
+		switch {
+		case ctx.Err() != nil:
+		case err != nil && active:
+			p.failed(t, err)
+		case err != nil:
+			p.log.Warn("failed to activate endpoint (stay inactive for another interval)",
+				"address", t.address(), "interval", p.o.RetryDelay, "error", err)
+		default:
+			p.activated(t)
+		}
+	})
 }
 
 func (p *Proxy) activated(t *target) {
