@@ -167,6 +167,11 @@ type Raft struct {
 	MaxWALs                uint // files to retain; 0 means all
 }
 
+// Paths returns the locations of the member's files.
+func (c *Config) Paths() bootstrap.Paths {
+	return (&bootstrap.Options{DataDir: c.Member.DataDir, WALDir: c.Member.WALDir}).Paths()
+}
+
 // ElectionTicks returns the election timeout in heartbeat intervals.
 func (r Raft) ElectionTicks() int { return int(r.ElectionTimeout / r.HeartbeatInterval) }
 

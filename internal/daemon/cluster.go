@@ -204,9 +204,8 @@ func (m *memberRole) newPilot() *autopilot.Pilot {
 		Spare:     h.Spare && !promotesItself,
 		Priority:  h.LeaderPriority,
 	}
-	layout := identityOptions(m.config)
 	return autopilot.New(options, autopilot.Dependencies{
-		Surveyor: m.cluster.surveyor, Replica: m.replica, RolesFile: filepath.Join(layout.Paths().Own, "roles.json"),
+		Surveyor: m.cluster.surveyor, Replica: m.replica, RolesFile: filepath.Join(m.config.Paths().Own, "roles.json"),
 		PinLeader: func(ctx context.Context, to member.Member, leader member.ID) error {
 			return m.transport.Client().PinLeader(ctx, to.PeerURLs, leader)
 		},

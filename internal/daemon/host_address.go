@@ -83,8 +83,7 @@ func (r addressRecord) updated(address netip.Addr, interfaces map[string][]netip
 // addressDirs returns the directories that hold a copy of addressFile. The certificates of the built-in CA
 // outlast a replacement of the member, and auto-rejoin-dir outlasts the data directory.
 func addressDirs(c *config.Config) []string {
-	identity := identityOptions(c)
-	dirs := []string{identity.Paths().Own}
+	dirs := []string{c.Paths().Own}
 	if hasManagedCertificates(c) {
 		dirs = []string{filepath.Join(c.Member.DataDir, pki.TLSDirectory)}
 	}
@@ -116,9 +115,8 @@ func readAddressRecord(c *config.Config, configured netip.Addr) addressRecord {
 
 // lastPublishedURLs returns the member's peer URLs according to its data or, without that, auto-rejoin.
 func lastPublishedURLs(c *config.Config) []string {
-	identity := identityOptions(c)
 	var stored peer.StoredURLs
-	if readJSONIn(identity.Paths().Own, peer.URLsFile, &stored) || !c.Healing.AutoRejoin {
+	if readJSONIn(c.Paths().Own, peer.URLsFile, &stored) || !c.Healing.AutoRejoin {
 		return stored.Settled
 	}
 	var record struct {

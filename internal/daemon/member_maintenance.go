@@ -17,7 +17,6 @@ import (
 
 // newMaintenance creates the manager of the member's background maintenance.
 func (m *memberRole) newMaintenance() (*maintenance.Manager, error) {
-	identity := identityOptions(m.config)
 	p := maintenance.Dependencies{
 		Member:         m.replica,
 		Others:         m.others(),
@@ -34,7 +33,7 @@ func (m *memberRole) newMaintenance() (*maintenance.Manager, error) {
 		CheckDiskSpace: m.space.checkSpaceToDefragment,
 		Defragment:     m.api.Defragment,
 		Renew:          m.renewLease,
-		CopyMarker:     identity.Paths().CopyMarker,
+		CopyMarker:     m.config.Paths().CopyMarker,
 	}
 	note, err := bootstrap.ReadRejoin(m.config.Member.DataDir)
 	if err == nil && note != nil && note.Member == m.opened.ID {

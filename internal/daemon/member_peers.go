@@ -161,9 +161,8 @@ const lookupTimeout = 2 * time.Second
 
 // newLocator returns the component that follows changed addresses.
 func (m *memberRole) newLocator() (*peer.Locator, error) {
-	identity := identityOptions(m.config)
 	return peer.NewLocator(m.transport, peer.LocatorOptions{
-		Dir:    identity.Paths().Own,
+		Dir:    m.config.Paths().Own,
 		Forced: m.opened.Forced(),
 		Listed: func(ctx context.Context) []string {
 			return listedPeers(ctx, m.config, m.opened.ID, m.replica.View().Members.Members())

@@ -50,7 +50,6 @@ func (m *memberRole) connect() (err error) {
 	if err != nil {
 		return err
 	}
-	layout := identityOptions(m.config)
 	m.api = api.New(m.settings.apiOptions(m.plaintext.addresses), api.Dependencies{
 		AuditLog:          m.in.Logger,
 		Memory:            m.settings.memory,
@@ -74,7 +73,7 @@ func (m *memberRole) connect() (err error) {
 		Stats:             tracing.handler,
 		Tracer:            tracing.tracer,
 		Restored:          m.opened.Restored,
-		RoleHistoryFile:   filepath.Join(layout.Paths().Own, "role-history.json"),
+		RoleHistoryFile:   filepath.Join(m.config.Paths().Own, "role-history.json"),
 		RaiseVersion: func(ctx context.Context, dryRun bool) (etcdversion.Change, error) {
 			return m.maintenance.RaiseVersion(ctx, dryRun) // The manager is created below.
 		},
@@ -119,7 +118,6 @@ func (m *memberRole) connect() (err error) {
 // hub, which is created later because it reads the replica's view. That is safe because no events
 // occur until both are running.
 func (m *memberRole) newReplica() (*replica.Replica, error) {
-	layout := identityOptions(m.config)
 	return replica.New(m.settings.replicaOptions(), replica.Dependencies{
 		Member:  uint64(m.opened.ID),
 		WAL:     m.opened.Log,
@@ -127,7 +125,7 @@ func (m *memberRole) newReplica() (*replica.Replica, error) {
 		Machine: m.opened.Machine,
 		SnapDir: m.opened.SnapDir,
 
-		SampleFile: filepath.Join(layout.Paths().Own, "revision-ages.json"),
+		SampleFile: filepath.Join(m.config.Paths().Own, "revision-ages.json"),
 		Load: func(open func() (store.Reader, error)) (*state.Machine, error) {
 			// Exit if the snapshot does not fit in memory. The next start loads it without the old
 			// index, and may succeed.
@@ -168,8 +166,7 @@ func (m *memberRole) describe(field func(name, value string)) {
 // member is removed. rejoins is nil without auto-rejoin.
 func (m *memberRole) serve(ctx context.Context, rejoins *autorejoin.Helper) error {
 	m.services.start("replica", m.replica.Run)
-	layout := identityOptions(m.config)
-	m.auth.keepTokensInUse(m.services, layout.Paths().Own, m.logger)
+	m.auth.keepTokensInUse(m.services, m.config.Paths().Own, m.logger)
 	m.services.start("role history", m.api.SaveRoleHistory)
 	m.services.start("watch hub", m.hub.Run)
 	m.services.start("disk monitor", m.space.disks.run)

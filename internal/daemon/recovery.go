@@ -40,8 +40,7 @@ func watchForceOption(ctx context.Context, c *config.Config, log *slog.Logger) {
 			absent = 0
 		}
 	}
-	o := identityOptions(c)
-	if err := o.Paths().ForgetForced(); err != nil {
+	if err := c.Paths().ForgetForced(); err != nil {
 		log.Warn("failed to record that force-new-cluster was removed from the configuration; restart the member", "error", err)
 	}
 }

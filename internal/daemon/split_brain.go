@@ -69,11 +69,10 @@ type seenSide struct {
 // newSplitBrainWatch reads the record of the member's recovery. At the first start after a recovery, which
 // precedes the creation of a new CA, it adds the member's certificates to the record.
 func newSplitBrainWatch(m *memberRole) *splitBrainWatch {
-	identity := identityOptions(m.config)
 	members := func() member.View { return m.replica.View().Members }
 	w := &splitBrainWatch{
-		cluster: m.cluster, id: m.opened.Cluster, log: m.opened.Log, reports: newRemovalReports(m, identity.Paths()),
-		former:  &formerMembers{cluster: m.opened.Cluster, members: members, paths: identity.Paths(), logger: m.logger},
+		cluster: m.cluster, id: m.opened.Cluster, log: m.opened.Log, reports: newRemovalReports(m, m.config.Paths()),
+		former:  &formerMembers{cluster: m.opened.Cluster, members: members, paths: m.config.Paths(), logger: m.logger},
 		notices: m.info.notices, config: m.config, tls: m.tls.peers.Client,
 	}
 	w.former.load()

@@ -51,8 +51,7 @@ func validateResources(c *config.Config) config.Errors {
 			v.report(u.String(), checkWritable(path))
 		}
 	}
-	o := identityOptions(c)
-	paths := o.Paths()
+	paths := c.Paths()
 	segments, _ := fs.Glob(os.DirFS(paths.Log), "*.wal") // The data-dir check reports an unreadable directory.
 	if unix.Access(paths.Database, unix.F_OK) == nil {
 		v.report("data-dir", checkWritable(paths.Database))
@@ -121,8 +120,7 @@ func validateRunning(ctx context.Context, c *config.Config) config.Errors {
 		}
 		return nil
 	}
-	o := identityOptions(c)
-	own := o.Paths().Own
+	own := c.Paths().Own
 	if _, err := os.Stat(own); errors.Is(err, os.ErrPermission) {
 		v.report("data-dir", err)
 	} else if !datadir.Held(own) {

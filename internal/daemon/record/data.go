@@ -84,7 +84,7 @@ func SharedMount(dir string, c *config.Config) string {
 // CheckMounted returns ErrNotMounted if the record in dir and the data are both missing, and the host's
 // configuration in the directory etc puts them on a file system that is not mounted.
 func CheckMounted(dir string, c *config.Config, etc string) error {
-	paths := pathsOf(c)
+	paths := c.Paths()
 	if wal.Exists(paths.Log) || vfs.Exists(filepath.Join(dir, fileName)) || vfs.Exists(filepath.Join(paths.Data, bootstrap.RejoinFile)) {
 		return nil
 	}
@@ -133,7 +133,7 @@ func isWithin(dir, path string) bool {
 // checkData returns an error if the start would leave the recorded data behind. That data must be at the
 // configured place, or be visibly gone, or have a successor at the configured place.
 func (r record) checkData(c *config.Config) error {
-	paths := pathsOf(c)
+	paths := c.Paths()
 	if r.Member == 0 || r.hasSuccessor(paths) {
 		return nil
 	}
@@ -188,7 +188,7 @@ func isAsRecent(t, original time.Time) bool {
 
 // describe says what a start with the configuration c would find.
 func describe(c *config.Config) string {
-	paths := pathsOf(c)
+	paths := c.Paths()
 	where := "data-dir " + c.Member.DataDir
 	if c.Member.WALDir != "" {
 		where += " with wal-dir " + c.Member.WALDir

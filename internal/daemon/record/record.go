@@ -17,7 +17,6 @@ import (
 
 	"kvd/internal/base/bounded"
 	"kvd/internal/base/shell"
-	"kvd/internal/bootstrap"
 	"kvd/internal/config"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/datadir"
@@ -58,7 +57,7 @@ func (r record) String() string {
 func Save(dir string, c *config.Config, kind datadir.Kind) error {
 	r := record{ConfigFile: configFile(c), Sources: guardedSources(c)}
 	if kind == datadir.Member {
-		paths := pathsOf(c)
+		paths := c.Paths()
 		id, err := wal.IdentityOf(paths.Log)
 		if err != nil {
 			return err
@@ -89,7 +88,7 @@ func Check(dir string, c *config.Config) error {
 		return checkUnconfigured(dir, c)
 	}
 	r, err := read(dir)
-	if err != nil && !hasData(pathsOf(c)) { // An unreadable record does not stop a member that has its data.
+	if err != nil && !hasData(c.Paths()) { // An unreadable record does not stop a member that has its data.
 		return err
 	}
 	if err := checkUnconfigured(dir, c); err != nil {
@@ -153,7 +152,7 @@ const CopyRemedy = "mask and stop kvd ('Keep kvd stopped' in the systemd guide),
 // last served, or to a successor. Unlike Check, it rejects an older copy even if that data is gone.
 func CheckLatest(dir string, c *config.Config) error {
 	r, err := read(dir)
-	paths := pathsOf(c)
+	paths := c.Paths()
 	if err != nil || r.Member == 0 || r.isAt(paths) || r.hasSuccessor(paths) {
 		return err
 	}
@@ -201,7 +200,3 @@ func withDir(dir string, do func(datadir.Dir) error) error {
 }
 
 func configFile(c *config.Config) string { return cmp.Or(c.File, config.DefaultFile) }
-
-func pathsOf(c *config.Config) bootstrap.Paths {
-	return (&bootstrap.Options{DataDir: c.Member.DataDir, WALDir: c.Member.WALDir}).Paths()
-}

@@ -63,7 +63,7 @@ func (h *host) config() *config.Config {
 
 // createData creates a member where the configuration expects it, last written at the given time.
 func (h *host) createData(written time.Time) {
-	paths := pathsOf(h.config())
+	paths := h.config().Paths()
 	testkit.Must(h.t, os.MkdirAll(paths.Snap, 0o700))
 	testkit.Must(h.t, os.WriteFile(paths.Database, nil, 0o600))
 	log := testkit.Value(wal.Create(paths.Log, wal.Identity{Member: 0xa, Cluster: 0xb}, wal.Options{SegmentBytes: 4096}))(h.t)
@@ -235,7 +235,7 @@ func TestADatabaseOnAnOverlayIsNoMountPoint(t *testing.T) {
 	defer unix.Unmount(h.root, unix.MNT_DETACH)
 	h.configure("")
 	h.createData(time.Now())
-	if got := locationOf(pathsOf(h.config()).Database).Mount; got != h.root {
+	if got := locationOf(h.config().Paths().Database).Mount; got != h.root {
 		t.Errorf("the mount point is %s, want %s", got, h.root)
 	}
 

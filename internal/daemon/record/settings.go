@@ -67,7 +67,7 @@ func (r record) checkSettings(c *config.Config) error {
 	// If a standalone member's data is gone, an empty store cannot be mistaken for anything that still exists.
 	startsOver := r.Standalone && r.Database.isGone()
 	for _, option := range identityOptions() {
-		kept[option] = c.Given(option) || hasData(pathsOf(c)) || startsOver
+		kept[option] = c.Given(option) || hasData(c.Paths()) || startsOver
 	}
 	// The environment can come from several files, so the loss of one of them leaves other variables.
 	for _, option := range []string{"listen-client-urls", "listen-peer-urls"} {
@@ -118,7 +118,7 @@ func checkUnconfigured(dir string, c *config.Config) error {
 			"restore the file from its copy in %s, or run 'kvd takeover' after a rollback; "+
 			"to return to etcd, run 'kvd takeover --rollback'; %s", now, takeover, anyway)
 	}
-	if hasData(pathsOf(c)) && vfs.Exists(filepath.Join(c.Member.DataDir, pki.TLSDirectory, pki.PeerFile)) {
+	if hasData(c.Paths()) && vfs.Exists(filepath.Join(c.Member.DataDir, pki.TLSDirectory, pki.PeerFile)) {
 		return fmt.Errorf("%s contains a member set up by 'kvd cluster', but %s, so it would start without TLS; %s; %s",
 			c.Member.DataDir, now, restoreRemedy, anyway)
 	}

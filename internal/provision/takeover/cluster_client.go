@@ -49,7 +49,7 @@ type clusterClient struct {
 
 // openCluster reads the identity of the member that c configures. It does not connect yet.
 func openCluster(c *config.Config, credentials apiclient.Credentials) (*clusterClient, error) {
-	identity, err := wal.IdentityOf(pathsOf(c).Log)
+	identity, err := wal.IdentityOf(c.Paths().Log)
 	if err != nil {
 		return nil, fmt.Errorf("read the member's data in %s: %w", c.Member.DataDir, err)
 	}

@@ -44,7 +44,7 @@ func survivesPurge(path string) bool {
 // canMove reports whether a member's data can move to dir with a rename, without breaking a link, a
 // mount or a path in its configuration. Data on a dedicated disk therefore stays there.
 func canMove(c *config.Config, dir string) bool {
-	p := pathsOf(c)
+	p := c.Paths()
 	isInside := func(path string) bool { return within(p.Member, path) }
 	holdsWALDir := c.Member.WALDir != "" && isInside(filepath.Clean(c.Member.WALDir))
 	if holdsWALDir || slices.ContainsFunc(c.Files(), isInside) {

@@ -40,7 +40,7 @@ func (c command) continueOffline(ctx context.Context, r *record) error {
 	if !r.KvdStarted {
 		r.EtcdLogEnd = logEnd(settings)
 		c.Printf("Saving a snapshot to %s.", snapshotPath)
-		if err := copyAsSnapshot(pathsOf(settings).Database, snapshotPath); err != nil {
+		if err := copyAsSnapshot(settings.Paths().Database, snapshotPath); err != nil {
 			return fmt.Errorf("save a snapshot: %w\netcd is stopped; run the command again, or \"kvd takeover --rollback\"", err)
 		}
 	}
@@ -162,7 +162,7 @@ func metaPages(database *os.File) ([]byte, error) {
 
 // logEnd returns the last entry of a member's WAL, or the zero value if the WAL cannot be read to its end.
 func logEnd(c *config.Config) peer.LogEnd {
-	end, err := pathsOf(c).LogEnd()
+	end, err := c.Paths().LogEnd()
 	if err != nil {
 		return peer.LogEnd{}
 	}
@@ -194,7 +194,7 @@ func (cc *clusterClient) etcdOfOtherCluster(hosts survey.Members) survey.Members
 // restoreSnapshot stops kvd and replaces its member with one that etcdctl has restored.
 func (c command) restoreSnapshot(ctx context.Context, r *record, settings *config.Config) error {
 	dir := r.DataDir
-	if vfs.Exists(pathsOf(settings).Member) { // An interrupted takeover may not have moved the data.
+	if vfs.Exists(settings.Paths().Member) { // An interrupted takeover may not have moved the data.
 		dir = settings.Member.DataDir
 	}
 	owner, err := datadir.OwnerOf(dir)
@@ -214,7 +214,7 @@ func (c command) restoreSnapshot(ctx context.Context, r *record, settings *confi
 		return unchanged(err)
 	}
 	asideName := bootstrap.AsidePrefix + time.Now().UTC().Format("20060102T150405Z")
-	paths := pathsOf(settings)
+	paths := settings.Paths()
 	if settings.Member.WALDir != "" || !canMove(settings, settings.Member.DataDir) {
 		c.Printf("Moving kvd's data to the subdirectory %s of %s and of %s.", asideName, paths.Snap, paths.Log)
 		return replaceInPlace(restored, paths, asideName, func() error { return c.stop(ctx, r, kvd) })
@@ -225,7 +225,7 @@ func (c command) restoreSnapshot(ctx context.Context, r *record, settings *confi
 	if err := c.stop(ctx, r, kvd); err != nil {
 		return err
 	}
-	if current := pathsOf(settings).Member; vfs.Exists(current) {
+	if current := settings.Paths().Member; vfs.Exists(current) {
 		aside := filepath.Join(filepath.Dir(current), asideName)
 		if err := datadir.Move(current, aside); err != nil {
 			return err

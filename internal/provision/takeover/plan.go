@@ -59,7 +59,7 @@ func (c command) observeEtcd(ctx context.Context, recent *plan) (*plan, error) {
 	if p.config == nil {
 		return nil, errors.Join(append(problems, err)...)
 	}
-	if paths := pathsOf(p.config); !etcd.hasOpen(paths) {
+	if paths := p.config.Paths(); !etcd.hasOpen(paths) {
 		return nil, errors.Join(append(problems, err, fmt.Errorf("etcd's settings name %s and %s, but its process has other data open; "+
 			"if its configuration has been edited since it started, undo the edit, or complete that change first",
 			paths.Database, paths.Log))...)
@@ -70,7 +70,7 @@ func (c command) observeEtcd(ctx context.Context, recent *plan) (*plan, error) {
 		p.planFiles(text)
 		problems = append(problems, p.checkAsService(ctx))
 	}
-	problems = append(problems, checkSnapshotSpace(pathsOf(p.config)))
+	problems = append(problems, checkSnapshotSpace(p.config.Paths()))
 	p.cluster, err = openCluster(p.config, c.Credentials)
 	if err != nil {
 		return nil, errors.Join(append(problems, err)...)
@@ -233,7 +233,7 @@ func (p *plan) resolveLinks() error {
 func (p *plan) planService(ctx context.Context, acceptPurgeRisk bool) (err error) {
 	r := p.record
 	s := &p.service
-	paths := pathsOf(p.config)
+	paths := p.config.Paths()
 	r.EtcdDataDir = filepath.Clean(paths.Data)
 	r.DataDir = r.EtcdDataDir
 	s.writable = dataDirs(paths)
@@ -316,7 +316,7 @@ func (p *plan) checkAsService(ctx context.Context) error {
 		return err
 	}
 	inPlace := p.service
-	inPlace.writable = slices.Concat(inPlace.writable, dataDirs(pathsOf(p.config)))
+	inPlace.writable = slices.Concat(inPlace.writable, dataDirs(p.config.Paths()))
 	// Clear StateDirectory= and RuntimeDirectory=. Otherwise systemd would make etcd's user the
 	// owner of those directories, and a dry run must not change them.
 	output, err := units.Service{}.CheckWith(ctx, fmt.Sprintf("%sStateDirectory=\nRuntimeDirectory=\n"+

@@ -17,7 +17,6 @@ import (
 
 	"kvd/internal/base/atomicfile"
 	"kvd/internal/base/bounded"
-	"kvd/internal/bootstrap"
 	"kvd/internal/config"
 	servicerecord "kvd/internal/daemon/record"
 	"kvd/internal/replica/peer"
@@ -177,7 +176,7 @@ func (r *record) adoptEdits() error {
 			return nil
 		}
 		edited.Member.DataDir = kvdDataDir
-		if r.KvdStarted && !vfs.Exists(pathsOf(edited).Database) { // The unit may set the directory.
+		if r.KvdStarted && !vfs.Exists(edited.Paths().Database) { // The unit may set the directory.
 			edited.Member.DataDir = r.DataDir
 		}
 	}
@@ -185,7 +184,7 @@ func (r *record) adoptEdits() error {
 	if err != nil {
 		return err
 	}
-	if now, was := pathsOf(edited), pathsOf(recorded); now.Member != was.Member || now.Log != was.Log {
+	if now, was := edited.Paths(), recorded.Paths(); now.Member != was.Member || now.Log != was.Log {
 		return fmt.Errorf("%w; the data must be in %s and %s; %s", errMoved, was.Member, was.Log, servicerecord.CopyRemedy)
 	}
 	r.Files[config.DefaultFile] = text
@@ -209,10 +208,6 @@ func loadWithoutDropIns(text string) (*config.Config, error) {
 
 func loadConfig(text string) (*config.Config, error) {
 	return config.Preview(config.DefaultFile, nil, map[string][]byte{config.DefaultFile: []byte(text)})
-}
-
-func pathsOf(c *config.Config) bootstrap.Paths {
-	return (&bootstrap.Options{DataDir: c.Member.DataDir, WALDir: c.Member.WALDir}).Paths()
 }
 
 // originalOf returns the path of the copy that saveOriginals makes of a file.

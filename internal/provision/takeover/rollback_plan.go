@@ -154,7 +154,7 @@ func (f *rollbackFacts) observeRunning(ctx context.Context, c command, cc *clust
 	}
 	f.clusterVersion = member.ReleaseLine(own.Cluster)
 	// The service record may be missing, and a copy of a running member is recent only for a moment.
-	if paths := pathsOf(f.kvd); !datadir.Held(paths.Own) {
+	if paths := f.kvd.Paths(); !datadir.Held(paths.Own) {
 		return fmt.Errorf("kvd does not use the data in %s, which etcd would get; %s", paths.Data, servicerecord.CopyRemedy)
 	}
 	if err := cc.connect(ctx); err != nil {
@@ -169,7 +169,7 @@ func (f *rollbackFacts) observeRunning(ctx context.Context, c command, cc *clust
 
 // observeStopped reads the member's data. It does not rely on any response, because all members may be down.
 func (f *rollbackFacts) observeStopped() error {
-	paths := pathsOf(f.kvd)
+	paths := f.kvd.Paths()
 	stored, err := paths.ClusterVersion()
 	if err != nil {
 		return fmt.Errorf("read the cluster version from the member's data: %w", err)

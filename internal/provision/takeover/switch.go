@@ -351,7 +351,7 @@ func (c command) withCluster(ctx context.Context, r *record, f func(*clusterClie
 func (cc *clusterClient) checkReady(ctx context.Context) error {
 	// If the WAL is not locked, the server is using other data. Comparing IDs would not be enough,
 	// because a new single-member cluster with the same URLs has the same IDs.
-	if release, err := wal.Lock(pathsOf(cc.config).Log); err == nil {
+	if release, err := wal.Lock(cc.config.Paths().Log); err == nil {
 		return errors.Join(fmt.Errorf("it %w, and does not use %s; check how its unit starts it",
 			errOtherData, cc.config.Member.DataDir), release())
 	}

@@ -39,10 +39,10 @@ func (p *plan) checkCopy(ctx context.Context, c command, recent *plan) error {
 	save := func(path string) error { return p.cluster.saveSnapshot(ctx, c, path) }
 	if c.Offline { // etcd may have no quorum, which a login requires.
 		save = func(path string) error {
-			return retryFor(ctx, requestTimeout, func() error { return copyAsSnapshot(pathsOf(p.config).Database, path) })
+			return retryFor(ctx, requestTimeout, func() error { return copyAsSnapshot(p.config.Paths().Database, path) })
 		}
 	}
-	if err := copyMember(pathsOf(p.config), trialDir, save); err != nil {
+	if err := copyMember(p.config.Paths(), trialDir, save); err != nil {
 		return fmt.Errorf("copy the data: %w", err)
 	}
 	var err error
