@@ -1,7 +1,6 @@
 package main
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -185,15 +184,6 @@ Run "kvctl member remove" first.`,
 	cmd.Flags().BoolVar(&o.Yes, "yes", false, "Do not ask for confirmation")
 	cmd.Flags().BoolVar(&o.NoStart, "no-stop", false, "Do not stop or disable the service; stop the member manually first")
 	return cmd
-}
-
-// applyPlan applies a plan, unless planning failed with planErr. The two steps have different exit codes.
-func applyPlan(ctx context.Context, plan *provision.Plan, planErr error) error {
-	if planErr != nil {
-		return cli.Fail(config.ExitStatus, planErr)
-	}
-	defer plan.Close()
-	return plan.Apply(ctx)
 }
 
 // withPlanStatus gives the problems that planning has found their own exit code.

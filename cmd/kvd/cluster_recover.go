@@ -66,15 +66,13 @@ func newClusterRecoverCommand(t *tool) *cobra.Command {
 			ctx = t.reportingDelays(ctx)
 			c := interruptibleConsole{o.console(t), ctx}
 			if from == "" {
-				plan, err := provision.PlanRecover(&o.Options, c)
-				return explainInterruption(withPlanStatus(applyPlan(ctx, plan, err)))
+				return explainInterruption(withPlanStatus(provision.Recover(ctx, &o.Options, c)))
 			}
 			source, err := recoverySource(t, from, replace, point)
 			if err != nil {
 				return cli.Fail(config.ExitStatus, err)
 			}
-			plan, err := provision.PlanRestore(ctx, &o.Options, source, c)
-			return explainInterruption(applyPlan(ctx, plan, err))
+			return explainInterruption(withPlanStatus(provision.Restore(ctx, &o.Options, source, c)))
 		}),
 	}
 	flags := cmd.Flags()

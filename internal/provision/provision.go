@@ -50,19 +50,6 @@ type Console interface {
 	Confirm() error
 }
 
-// A Plan is a validated command that has not changed the host yet. It holds the data directory
-// open, so the caller must call Close.
-type Plan struct {
-	data  *dataDirectory
-	apply action
-}
-
-// Apply carries out the plan. After a failure or an interruption, it is safe to plan and apply again.
-func (p *Plan) Apply(ctx context.Context) error { return withRootHint(p.apply(ctx)) }
-
-// Close releases the data directory.
-func (p *Plan) Close() { p.data.close() }
-
 // setup bundles the parts of this host that the cluster commands work on. It is passed by value,
 // and all copies share the state behind its pointers.
 type setup struct {

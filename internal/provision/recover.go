@@ -24,17 +24,18 @@ type recovery struct {
 	claim         claim
 }
 
-// PlanRecover plans "kvd cluster recover" without --from. Apply returns a PlanError if it shows no plan.
-func PlanRecover(o *Options, c Console) (*Plan, error) {
+// Recover runs "kvd cluster recover" without --from. It returns a PlanError if it shows no plan.
+// After a failure or an interruption, it is safe to run it again.
+func Recover(ctx context.Context, o *Options, c Console) error {
 	r, err := newRecovery(o, c)
+	defer r.data.close()
 	if err == nil {
 		err = r.planAddress()
 	}
 	if err != nil {
-		r.data.close()
-		return nil, withRootHint(err)
+		return PlanError{withRootHint(err)}
 	}
-	return &Plan{data: r.data, apply: r.run}, nil
+	return withRootHint(r.run(ctx))
 }
 
 // newRecovery inspects the host. The caller must close the data directory even if newRecovery

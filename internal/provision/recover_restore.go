@@ -65,10 +65,11 @@ type restoration struct {
 	contents offline.Contents
 }
 
-// PlanRestore plans "kvd cluster recover --from". Apply reads and verifies the source before it asks
-// for confirmation.
-func PlanRestore(ctx context.Context, o *Options, from Source, c Console) (*Plan, error) {
+// Restore runs "kvd cluster recover --from". It reads and verifies the source before it asks for
+// confirmation. It returns a PlanError if the state of the hosts rules out the restore before that.
+func Restore(ctx context.Context, o *Options, from Source, c Console) error {
 	base, err := newRecovery(o, c)
+	defer base.data.close()
 	r := &restoration{recovery: base, source: from}
 	if err == nil {
 		r.local, err = r.readLocalState(ctx)
@@ -78,10 +79,9 @@ func PlanRestore(ctx context.Context, o *Options, from Source, c Console) (*Plan
 		run, err = r.plan(ctx)
 	}
 	if err != nil {
-		r.data.close()
-		return nil, withRootHint(err)
+		return PlanError{withRootHint(err)}
 	}
-	return &Plan{data: r.data, apply: run}, nil
+	return withRootHint(run(ctx))
 }
 
 func (r *restoration) plan(ctx context.Context) (action, error) {

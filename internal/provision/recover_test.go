@@ -191,20 +191,13 @@ func newStrandedHost(t *testing.T) *strandedHost {
 }
 
 // recover runs the command. It restores the host's original database if the path of that is given.
-func (h *strandedHost) recover(ctx context.Context, from string) (err error) {
+func (h *strandedHost) recover(ctx context.Context, from string) error {
 	o := &Options{ConfigFile: h.file, NoStart: true, ClientPort: 1, PeerPort: 2, Given: func(string) bool { return false }}
-	var plan *Plan
 	if from == "" {
-		plan, err = PlanRecover(o, h)
-	} else {
-		fetch := func(context.Context, string, RunningRevision) (Fetched, error) { return Fetched{Path: from}, nil }
-		plan, err = PlanRestore(ctx, o, Source{Name: from, Fetch: fetch}, h)
+		return Recover(ctx, o, h)
 	}
-	if err != nil {
-		return err
-	}
-	defer plan.Close()
-	return plan.Apply(ctx)
+	fetch := func(context.Context, string, RunningRevision) (Fetched, error) { return Fetched{Path: from}, nil }
+	return Restore(ctx, o, Source{Name: from, Fetch: fetch}, h)
 }
 
 func (h *strandedHost) isChanged() bool {
