@@ -212,11 +212,11 @@ func (c *builtinCA) start(s *services, registry prometheus.Registerer, rejoins *
 		s.start("peer TLS migration", func(ctx context.Context) error { return plain.run(ctx, c.cluster.Known, c.logger) })
 	}
 	c.recovery = &pki.Recovery{
-		Fleet: c.fleet(), Keyring: c.keyring, Known: c.cluster.Known, Locator: locator, Logger: c.logger,
+		Fleet: *c.fleet(), Keyring: c.keyring, Known: c.cluster.Known, Locator: locator, Logger: c.logger,
 		URLs: config.URLStrings(c.config.Advertise.Peer),
 	}
 	registry.MustRegister(admin.NewCollector(c.admin))
-	s.start("certificate renewal", func(ctx context.Context) error { return c.keyring.Renew(ctx, c.fleet()) })
+	s.start("certificate renewal", func(ctx context.Context) error { return c.keyring.Renew(ctx, *c.fleet()) })
 	s.start("certificate recovery", c.recovery.Run)
 	s.start("CA monitor", c.admin.Monitor)
 }
@@ -239,8 +239,7 @@ func (c *builtinCA) revokeUser(ctx context.Context, user string) error {
 	if c.managed == nil {
 		return nil
 	}
-	fleet := c.fleet()
-	revoked, err := fleet.RevokeUser(ctx, c.keyring, c.cluster.Known().Members(), user)
+	revoked, err := c.fleet().RevokeUser(ctx, c.keyring, c.cluster.Known().Members(), user)
 	if len(revoked) > 0 {
 		c.logger.Info("revoked the certificates of a deleted user", "user", user, "serials", slices.Sorted(maps.Keys(revoked)))
 	}
@@ -261,8 +260,8 @@ func (c *builtinCA) stopped(ctx context.Context, v member.View) {
 }
 
 // fleet returns access to the certificates of all members.
-func (c *builtinCA) fleet() pki.Fleet {
-	return pki.Fleet{
+func (c *builtinCA) fleet() *pki.Fleet {
+	return &pki.Fleet{
 		Members: c.cluster.Members, EverMember: c.managed.everMember, Self: c.self, Host: c.managed.host, Remote: c.peers,
 		ServedCertificate: c.managed.servedBy, Sources: pki.SourceAddresses, Move: c.cluster.Move,
 	}

@@ -39,7 +39,7 @@ type Server struct {
 	// TLSDir is the directory of this member's certificates. It is empty if the built-in CA does not issue them.
 	TLSDir string
 	// Fleet returns access to the certificates of all members. It is called only if TLSDir is set.
-	Fleet func() pki.Fleet
+	Fleet func() *pki.Fleet
 	// InUse is pki.Host.InUse. It is called only if TLSDir is set.
 	InUse func() []adminclient.Use
 	// Users returns this member's view of the users.

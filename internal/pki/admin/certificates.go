@@ -32,18 +32,12 @@ func (s *Server) withCA(handle func(*http.Request, *pki.CA) (any, error)) func(*
 	}
 }
 
-// policyResponse holds the CA policy and the names of the reachable signers.
-type policyResponse struct {
-	pki.Policy
-	SignerNames []string `json:"holders"`
-}
-
 func (s *Server) policy(r *http.Request) (any, error) {
 	signers, policy := s.signers(r.Context())
 	if signers == nil {
 		return nil, s.notSigner(nil)
 	}
-	return policyResponse{policy, namesOf(signers)}, nil
+	return adminclient.Policy{Signers: string(policy.Signers), Validity: policy.Validity, SignerNames: namesOf(signers)}, nil
 }
 
 func (s *Server) setPolicy(r *http.Request, ca *pki.CA) (any, error) {
@@ -82,8 +76,7 @@ func (s *Server) rotate(r *http.Request, ca *pki.CA) (any, error) {
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), surveyTimeout)
 	defer cancel()
-	fleet := s.Fleet()
-	progress, err := fleet.Rotation(ctx, ca, s.Cluster.Known().Members())
+	progress, err := s.Fleet().Rotation(ctx, ca, s.Cluster.Known().Members())
 	progress.Started = started
 	return progress, err
 }
@@ -92,8 +85,7 @@ func (s *Server) rotate(r *http.Request, ca *pki.CA) (any, error) {
 func (s *Server) dependents(r *http.Request, ca *pki.CA) (any, error) {
 	ctx, cancel := context.WithTimeout(r.Context(), surveyTimeout)
 	defer cancel()
-	fleet := s.Fleet()
-	return fleet.Dependents(ctx, ca, s.Cluster.Known().Members())
+	return s.Fleet().Dependents(ctx, ca, s.Cluster.Known().Members())
 }
 
 // revoke revokes one client certificate, or all certificates of a user.
@@ -111,8 +103,7 @@ func (s *Server) revoke(r *http.Request, ca *pki.CA) (any, error) {
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), min(wait, surveyTimeout))
 	defer cancel()
-	fleet := s.Fleet()
-	pending, err := fleet.AwaitRevocations(ctx, ca, s.Cluster.Known().Members())
+	pending, err := s.Fleet().AwaitRevocations(ctx, ca, s.Cluster.Known().Members())
 	if err != nil {
 		return nil, err
 	}
@@ -146,8 +137,7 @@ func (s *Server) certify(r *http.Request, ca *pki.CA) (any, error) {
 }
 
 func (s *Server) listCertificates(r *http.Request) (any, error) {
-	fleet := s.Fleet()
-	return fleet.List(r.Context(), s.Keyring.CA())
+	return s.Fleet().List(r.Context(), s.Keyring.CA())
 }
 
 // certificateFiles returns the paths of this member's key, certificates and trust bundles. A caller
@@ -216,9 +206,8 @@ func (s *Server) signClient(r *http.Request, ca *pki.CA) (any, error) {
 func (s *Server) checkClientPorts(ctx context.Context, ca *pki.CA) ([]adminclient.ClientPort, error) {
 	ctx, cancel := context.WithTimeout(ctx, surveyTimeout)
 	defer cancel()
-	fleet := s.Fleet()
 	all := s.Cluster.Known().Members()
-	ports := fleet.ClientPorts(ctx, ca, all)
+	ports := s.Fleet().ClientPorts(ctx, ca, all)
 	mayAccept := func(p adminclient.ClientPort) bool { return !p.RejectsIssued }
 	if len(ports) == len(all) && !slices.ContainsFunc(ports, mayAccept) {
 		return nil, errors.New("no member would accept the certificate, because their trusted-ca-file lacks the built-in CA; " +

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"kvd/internal/pki"
+	"kvd/internal/pki/adminclient"
 	"kvd/internal/state/member"
 	"kvd/internal/transport/listen"
 )
@@ -48,15 +49,6 @@ func (r tokenRequest) ttl() (time.Duration, error) {
 	return ttl, errors.Join(errs...)
 }
 
-// tokenResponse describes a join token to an administrator.
-type tokenResponse struct {
-	ID      string    `json:"id"`
-	Token   string    `json:"token,omitempty"` // set only on creation, because the token is not stored
-	Expires time.Time `json:"ends"`
-	Uses    int       `json:"uses"`
-	Joiners []string  `json:"joiners,omitempty"`
-}
-
 // PeerRoutes registers the peer endpoints for forwarded join token requests.
 func (s *Server) PeerRoutes(mux *http.ServeMux) {
 	pki.HandlePeer(mux, createTokenEndpoint, s.createTokenForMember)
@@ -70,7 +62,8 @@ func (s *Server) PeerRoutes(mux *http.ServeMux) {
 // present the certificate of a current member.
 func RequestToken(ctx context.Context, remote pki.Remote, peerURL string, ttl time.Duration) (pki.Token, error) {
 	request := tokenRequest{TTL: ttl.String(), Uses: 1}
-	created, err := pki.CallPeer[tokenResponse](ctx, remote, member.Member{PeerURLs: []string{peerURL}}, createTokenEndpoint, request)
+	signer := member.Member{PeerURLs: []string{peerURL}}
+	created, err := pki.CallPeer[adminclient.JoinToken](ctx, remote, signer, createTokenEndpoint, request)
 	if err != nil {
 		return pki.Token{}, err
 	}
@@ -92,7 +85,7 @@ func (s *Server) createToken(r *http.Request) (any, error) {
 	}
 	var errs []error
 	for _, m := range s.otherSigners(r.Context()) {
-		created, err := pki.CallPeer[*tokenResponse](r.Context(), s.Remote, m, createTokenEndpoint, wanted)
+		created, err := pki.CallPeer[*adminclient.JoinToken](r.Context(), s.Remote, m, createTokenEndpoint, wanted)
 		if err == nil {
 			s.Logger.Info("created a join token", "invitation", created.ID, "at", m.Name, "by", listen.UserOf(r))
 			return created, nil
@@ -123,7 +116,7 @@ func (s *Server) createTokenForMember(r *http.Request, wanted tokenRequest) (any
 	return s.createLocalToken(wanted, id, "member "+all[at].Name)
 }
 
-func (s *Server) createLocalToken(wanted tokenRequest, from member.ID, by string) (*tokenResponse, error) {
+func (s *Server) createLocalToken(wanted tokenRequest, from member.ID, by string) (*adminclient.JoinToken, error) {
 	ttl, err := wanted.ttl()
 	if err != nil {
 		return nil, err
@@ -137,7 +130,7 @@ func (s *Server) createLocalToken(wanted tokenRequest, from member.ID, by string
 		return nil, err
 	}
 	s.Logger.Info("created a join token", "invitation", created.ID(), "until", created.Expires, "hosts", created.Uses, "by", by)
-	return &tokenResponse{ID: created.ID(), Token: token.String(), Expires: created.Expires, Uses: created.Uses}, nil
+	return &adminclient.JoinToken{ID: created.ID(), Token: token.String(), Expires: created.Expires, Uses: created.Uses}, nil
 }
 
 // listTokens returns the join tokens of all reachable signers.
@@ -148,19 +141,19 @@ func (s *Server) listTokens(r *http.Request) (any, error) {
 	}
 	all, err := s.listLocalTokens()
 	for _, m := range others {
-		theirs, callErr := pki.CallPeer[[]tokenResponse](r.Context(), s.Remote, m, listTokensEndpoint, struct{}{})
+		theirs, callErr := pki.CallPeer[[]adminclient.JoinToken](r.Context(), s.Remote, m, listTokensEndpoint, struct{}{})
 		all = append(all, theirs...)
 		err = errors.Join(err, callErr)
 	}
-	slices.SortStableFunc(all, func(a, b tokenResponse) int { return a.Expires.Compare(b.Expires) })
+	slices.SortStableFunc(all, func(a, b adminclient.JoinToken) int { return a.Expires.Compare(b.Expires) })
 	return all, err
 }
 
-func (s *Server) listLocalTokens() ([]tokenResponse, error) {
+func (s *Server) listLocalTokens() ([]adminclient.JoinToken, error) {
 	found, err := s.Tokens.List(time.Now())
-	all := []tokenResponse{}
+	all := []adminclient.JoinToken{}
 	for _, record := range found {
-		token := tokenResponse{ID: record.ID(), Expires: record.Expires, Uses: record.Uses}
+		token := adminclient.JoinToken{ID: record.ID(), Expires: record.Expires, Uses: record.Uses}
 		for _, host := range record.Hosts {
 			token.Joiners = append(token.Joiners, host.Name+"="+host.URL)
 		}
@@ -177,17 +170,17 @@ func (s *Server) revokeToken(r *http.Request) (any, error) {
 		return done, err
 	}
 	for _, m := range s.otherSigners(r.Context()) {
-		if done, err := pki.CallPeer[*tokenResponse](r.Context(), s.Remote, m, revokeTokenEndpoint, id); err == nil {
+		if done, err := pki.CallPeer[*adminclient.JoinToken](r.Context(), s.Remote, m, revokeTokenEndpoint, id); err == nil {
 			return done, nil
 		}
 	}
 	return nil, fmt.Errorf("%w on any reachable member", err)
 }
 
-func (s *Server) revokeLocalToken(id, by string) (*tokenResponse, error) {
+func (s *Server) revokeLocalToken(id, by string) (*adminclient.JoinToken, error) {
 	if err := s.Tokens.Revoke(id); err != nil {
 		return nil, err
 	}
 	s.Logger.Info("revoked a join token", "invitation", id, "by", by)
-	return &tokenResponse{ID: id}, nil
+	return &adminclient.JoinToken{ID: id}, nil
 }

@@ -85,10 +85,10 @@ func (c Client) UpdatePolicy(wanted Policy) (current Policy, err error) {
 // JoinToken is a join token as the local API returns it.
 type JoinToken struct {
 	ID      string    `json:"id"`
-	Token   string    `json:"token"`
+	Token   string    `json:"token,omitempty"` // set only on creation, because the token is not stored
 	Expires time.Time `json:"ends"`
 	Uses    int       `json:"uses"`
-	Joiners []string  `json:"joiners"`
+	Joiners []string  `json:"joiners,omitempty"`
 }
 
 // CreateJoinToken creates a token that lets the given number of hosts join. It expires after ttl.
