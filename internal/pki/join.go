@@ -93,7 +93,7 @@ func rejected(format string, args ...any) error {
 	return &RejectedError{Reason: fmt.Sprintf(format, args...)}
 }
 
-// reasonUnreadable is the reason for rejecting a malformed request. JoinClient.Check matches this
+// reasonUnreadable is the reason for rejecting a malformed request. RejoinCredential.Send matches this
 // text across versions, so it must not change.
 const reasonUnreadable = "the request cannot be read: do both hosts have the same version of kvd?"
 

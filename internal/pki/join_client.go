@@ -54,13 +54,9 @@ const (
 func (c *JoinClient) Join(ctx context.Context) (*JoinResponse, error) { return c.send(ctx, sendJoin) }
 
 // Check is a dry run of Join. It changes nothing, and reports any rejection that the server can
-// determine without connecting back to this host. It returns nil if the server does not support dry
-// runs.
+// determine without connecting back to this host.
 func (c *JoinClient) Check(ctx context.Context) error {
 	_, err := c.send(ctx, sendDryRun)
-	if rejection := asRejection(err); rejection != nil && rejection.Reason == reasonUnreadable {
-		return nil
-	}
 	return err
 }
 

@@ -4,7 +4,6 @@ import (
 	"context"
 	"crypto/x509"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -143,9 +142,6 @@ func (r Revoked) missingIn(c *Certificates) (why string, err error) {
 	if len(r) == 0 {
 		return "", nil
 	}
-	if c.Revoked == nil {
-		return "", errors.New("the member's kvd version does not reject revoked certificates; upgrade it")
-	}
 	known, err := parseRevoked(c.Revoked)
 	for serial := range r {
 		if _, has := known[serial]; !has {
@@ -158,9 +154,6 @@ func (r Revoked) missingIn(c *Certificates) (why string, err error) {
 // learnRevoked merges a member's revocation list into the local records, because the signer that
 // sent the list may have been lost since.
 func (a *CA) learnRevoked(c *Certificates) error {
-	if c.Revoked == nil {
-		return nil
-	}
 	list, err := parseRevoked(c.Revoked)
 	if err != nil {
 		return err
