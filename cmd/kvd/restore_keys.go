@@ -159,7 +159,7 @@ func (r *keyRestore) fromSnapshot(ctx context.Context, path string, revision int
 			if err != nil {
 				return fmt.Errorf("list the members at %s: %w", r.endpoint, err)
 			}
-			if !slices.ContainsFunc(members, func(m member.Member) bool { return d.HasMember(uint64(m.ID)) }) {
+			if !slices.ContainsFunc(members, func(m member.Member) bool { return d.HasMember(m.ID) }) {
 				return r.otherClusterError(path + " belongs to a cluster with other members")
 			}
 		}

@@ -51,10 +51,11 @@ func (*FullError) Error() string { return "discovery: cluster is full" }
 // newFullError returns a FullError that lists the members that registered before the cluster was full.
 func newFullError(size int, found []entry) *FullError {
 	seeds, _ := seedsOf(found[:min(size, len(found))]) // the cluster is full even if parsing fails
-	return &FullError{peerURLsOf(seeds)}
+	return &FullError{PeerURLsOf(seeds)}
 }
 
-func peerURLsOf(seeds []Seed) (urls []string) {
+// PeerURLsOf returns the peer URLs of all seeds.
+func PeerURLsOf(seeds []Seed) (urls []string) {
 	for _, s := range seeds {
 		urls = append(urls, s.PeerURLs...)
 	}
@@ -357,7 +358,7 @@ func (d Discovery) Observe(ctx context.Context, log *slog.Logger, progress func(
 	if err != nil {
 		return nil, fmt.Errorf("look up the cluster in discovery: %w", err)
 	}
-	return peerURLsOf(seeds), nil
+	return PeerURLsOf(seeds), nil
 }
 
 // observe waits until enough members have registered and returns the initial members.

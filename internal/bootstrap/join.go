@@ -113,7 +113,7 @@ func (q peerQuery) checkVersions(ctx context.Context, seeds []Seed) error {
 	}
 	oldest := oldestCluster
 	newest := state.ClusterVersion
-	if downgrading, _ := askInTurn(ctx, q, "downgrade status", peerURLsOf(others), q.timeout, q.peers.DowngradeEnabled); downgrading {
+	if downgrading, _ := askInTurn(ctx, q, "downgrade status", PeerURLsOf(others), q.timeout, q.peers.DowngradeEnabled); downgrading {
 		newest.Minor++
 		oldest = newest
 	}

@@ -71,7 +71,7 @@ func (q peerQuery) others(seeds []Seed) []Seed {
 
 // otherURLs returns the sorted peer URLs of the other members.
 func (q peerQuery) otherURLs(seeds []Seed) []string {
-	all := peerURLsOf(q.others(seeds))
+	all := PeerURLsOf(q.others(seeds))
 	slices.Sort(all)
 	return all
 }

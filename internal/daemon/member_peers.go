@@ -19,6 +19,7 @@ import (
 	"kvd/internal/base/clock"
 	"kvd/internal/base/parallel"
 	"kvd/internal/base/prose"
+	"kvd/internal/bootstrap"
 	"kvd/internal/bootstrap/autorejoin"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/config"
@@ -186,9 +187,7 @@ func listedPeers(ctx context.Context, c *config.Config, self member.ID, members 
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
 	if c.Given("initial-cluster") {
-		for _, seed := range c.Cluster.Initial.Seeds() {
-			urls = append(urls, seed.PeerURLs...)
-		}
+		urls = bootstrap.PeerURLsOf(c.Cluster.Initial.Seeds())
 	}
 	if c.SRV.Domain != "" {
 		found, _ := c.SRV.PeerURLs(ctx, nil) // The next search tries again.

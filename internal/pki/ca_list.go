@@ -91,6 +91,14 @@ func (l caList) fromActive() caList {
 
 func (l caList) active() *caCert { return &l.fromActive()[0] }
 
+// newest returns the CA that is active, or that is about to become active at this step of a rotation.
+func (l caList) newest(step Step) *caCert {
+	if step == TrustNew {
+		return &l[len(l)-1]
+	}
+	return l.active()
+}
+
 // has reports whether the list contains the CA with the given ID.
 func (l caList) has(id string) bool {
 	return slices.ContainsFunc(l, func(c caCert) bool { return c.id() == id })

@@ -81,7 +81,7 @@ func (f *Fleet) List(ctx context.Context, a *CA) ([]adminclient.Entry, error) {
 
 // isOutgoing reports whether the rotation in progress will drop a CA.
 func (k *keys) isOutgoing(cert *x509.Certificate) bool {
-	return k.step != Idle && !sameKey(cert, k.newestForMembers().cert) && !sameKey(cert, k.newestForClients().cert)
+	return k.step != Idle && !sameKey(cert, k.members.newest(k.step).cert) && !sameKey(cert, k.clients.newest(k.step).cert)
 }
 
 // clientPurpose is the purpose of a client certificate in a listing.

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"time"
 
+	"kvd/internal/base/pemfile"
 	"kvd/internal/pki/adminclient"
 	"kvd/internal/pki/parentca"
 )
@@ -20,7 +21,8 @@ import (
 // clients CA its intermediate. Clients that trust the parent then accept the members. Members never
 // trust the parent.
 func (a *CA) ParentCA() (*parentca.State, error) {
-	c := a.current().newestForClients()
+	k := a.current()
+	c := k.clients.newest(k.step)
 	// The extensions mark the certificate as a CA and identify its key.
 	template := &x509.CertificateRequest{RawSubject: c.cert.RawSubject, ExtraExtensions: c.cert.Extensions}
 	der, err := x509.CreateCertificateRequest(rand.Reader, template, c.key)
@@ -28,15 +30,6 @@ func (a *CA) ParentCA() (*parentca.State, error) {
 		return nil, err
 	}
 	return &parentca.State{Request: encode("CERTIFICATE REQUEST", der), Signed: encodeCerts(c.parentChain...)}, nil
-}
-
-// newestForClients returns the clients CA that is active, or that is about to become active in a
-// rotation.
-func (k *keys) newestForClients() *caCert {
-	if k.step == TrustNew {
-		return &k.clients[len(k.clients)-1]
-	}
-	return k.clients.active()
 }
 
 // Certify stores the certificate that a parent CA has signed, followed by the chain to the parent's
@@ -94,12 +87,8 @@ func (c *caCert) checkParentChain(chain []*x509.Certificate, hosts []string, now
 	if err != nil {
 		return err
 	}
-	roots := x509.NewCertPool()
-	intermediates := x509.NewCertPool()
-	roots.AddCert(root)
-	for _, c := range chain {
-		intermediates.AddCert(c)
-	}
+	roots := pemfile.Pool([]*x509.Certificate{root})
+	intermediates := pemfile.Pool(chain)
 	if _, err := leaf.Verify(x509.VerifyOptions{Roots: roots, Intermediates: intermediates, CurrentTime: now}); err != nil {
 		return fmt.Errorf("clients that trust %q would reject the members: %w", root.Subject, err)
 	}
@@ -132,7 +121,7 @@ func forbids[C any](permitted, excluded []C, has func(C) bool) bool {
 // awaitsParent returns the reason why a rotation must wait for the parent CA. It returns "" if
 // there is no parent CA or if the parent has signed the new CA.
 func (k *keys) awaitsParent() string {
-	if k.step != TrustNew || k.clients[0].parentChain == nil || k.newestForClients().parentChain != nil {
+	if k.step != TrustNew || k.clients[0].parentChain == nil || k.clients.newest(k.step).parentChain != nil {
 		return ""
 	}
 	return "the parent CA must also sign the new CA: kvctl cluster certify --ca-cert=FILE"

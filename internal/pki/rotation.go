@@ -354,7 +354,7 @@ func (a *CA) rotation(survey func() usage) (adminclient.Rotation, error) {
 		}
 	}
 	a.mu.Unlock()
-	r.CA = k.newestForMembers().id()
+	r.CA = k.members.newest(k.step).id()
 	r.Created = k.created()
 	var u usage
 	if !r.MembersTrustOld { // Until then, a member that does not respond would only delay the response.
@@ -373,16 +373,8 @@ func (a *CA) rotation(survey func() usage) (adminclient.Rotation, error) {
 	return r, err
 }
 
-// newestForMembers is like newestForClients.
-func (k *keys) newestForMembers() *caCert {
-	if k.step == TrustNew {
-		return &k.members[len(k.members)-1]
-	}
-	return k.members.active()
-}
-
 // created returns when the newest CAs were created.
-func (k *keys) created() time.Time { return k.newestForMembers().cert.NotAfter.Add(-caValidity) }
+func (k *keys) created() time.Time { return k.members.newest(k.step).cert.NotAfter.Add(-caValidity) }
 
 // RotationStart returns when the rotation in progress began, or zero. A migration counts only until the
 // members have switched, because clients may keep their external CA indefinitely.

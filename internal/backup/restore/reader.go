@@ -15,6 +15,7 @@ import (
 	"kvd/internal/backup"
 	"kvd/internal/state"
 	"kvd/internal/state/lease"
+	"kvd/internal/state/member"
 	"kvd/internal/state/mvcc"
 	"kvd/internal/storage/store"
 )
@@ -263,11 +264,7 @@ func leaseTTL(view *state.View, id int64) (int64, bool) {
 }
 
 // HasMember reports whether a member belongs to the database's cluster.
-func (d *Database) HasMember(id uint64) bool {
-	for _, m := range d.view.Members.Members() {
-		if uint64(m.ID) == id {
-			return true
-		}
-	}
-	return false
+func (d *Database) HasMember(id member.ID) bool {
+	_, found := d.view.Members.Member(id)
+	return found
 }

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"sync/atomic"
 	"time"
+
+	"kvd/internal/base/clock"
 )
 
 // Priority determines which requests are admitted under overload.
@@ -118,9 +120,7 @@ func (l *InflightLimiter) Acquire(
 	defer l.queues[p].Release()
 	defer BeginWait(ctx).End()
 	for !l.TryAcquire(p, a) {
-		select {
-		case <-time.After(slotPollInterval):
-		case <-ctx.Done():
+		if clock.Sleep(ctx, slotPollInterval) != nil {
 			return context.Cause(ctx)
 		}
 	}
