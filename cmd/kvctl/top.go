@@ -86,9 +86,7 @@ func runTop(p *program, cmd *cobra.Command, o *topOptions) error {
 	if err != nil {
 		return err
 	}
-	if s.Spec.MaxCallRecvMsgSize == 0 {
-		s.Spec.MaxCallRecvMsgSize = topPageBytes
-	}
+	s.Spec.MaxCallRecvMsgSize = cmp.Or(s.Spec.MaxCallRecvMsgSize, topPageBytes)
 	c, err := s.Connect()
 	if err != nil {
 		return err

@@ -96,9 +96,7 @@ func bindDaemonFlags(root *cobra.Command) {
 		root.Flags().String(f.Name, "", f.Help)
 		if len(f.Words) > 0 {
 			_ = root.RegisterFlagCompletionFunc(f.Name, // This fails only for an unknown flag.
-				func(*cobra.Command, []string, string) ([]string, cobra.ShellCompDirective) {
-					return f.Words, cobra.ShellCompDirectiveNoFileComp
-				})
+				cobra.FixedCompletions(f.Words, cobra.ShellCompDirectiveNoFileComp))
 		}
 	}
 }

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"os"
@@ -243,9 +244,7 @@ func (f *restoreFlags) memberOptions(o *bootstrap.Options) error {
 	if err != nil {
 		return fmt.Errorf("--initial-cluster=%s: %w", f.cluster, err)
 	}
-	if f.dataDir == "" {
-		f.dataDir = f.name + ".etcd"
-	}
+	f.dataDir = cmp.Or(f.dataDir, f.name+".etcd")
 	if !f.given("wal-dir") {
 		f.walDir = config.WALDirOf(f.dataDir, os.Environ(), bounded.ReadConfig)
 	}

@@ -47,8 +47,7 @@ func (f srvFinder) seeds(ctx context.Context) ([]Seed, error) {
 		}
 		f.log.Info("get cluster for "+s.Name+" SRV", "service-scheme", s.Scheme, "service-name", s.Name, "server-name", f.name,
 			"discovery-srv", f.domain.Domain, "advertise-peer-urls", f.advertised, "found-cluster", pairs(found...), "error", err)
-		var gone *unresolvedError
-		if errors.As(err, &gone) {
+		if _, isGone := errors.AsType[*unresolvedError](err); isGone {
 			return nil, err
 		}
 		if err != nil {

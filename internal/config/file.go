@@ -1,6 +1,7 @@
 package config
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"strings"
@@ -137,14 +138,11 @@ func tomlKind(v any) string {
 
 // syntaxError converts a TOML parse error to an Error.
 func syntaxError(name string, data []byte, err error) Error {
-	var parse toml.ParseError
-	if !errors.As(err, &parse) {
+	parse, ok := errors.AsType[toml.ParseError](err)
+	if !ok {
 		return atFile(name, position{}).newError("", err.Error(), "")
 	}
-	message := parse.Message
-	if message == "" {
-		message = strings.TrimPrefix(parse.Error(), "toml: ")
-	}
+	message := cmp.Or(parse.Message, strings.TrimPrefix(parse.Error(), "toml: "))
 	if hasSecret(lineOf(data, parse.Position.Line)) { // the parser's message would quote the secret
 		message = "expected value but found something else, which is not shown"
 	}

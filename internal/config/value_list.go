@@ -1,6 +1,7 @@
 package config
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"maps"
@@ -75,9 +76,7 @@ type urls struct {
 }
 
 func (l urls) set(s string) error {
-	if s == "" {
-		s = l.defaultText
-	}
+	s = cmp.Or(s, l.defaultText)
 	if s == "" {
 		*l.to = nil
 		return nil

@@ -64,9 +64,7 @@ func (m *memberRole) registerMetrics() {
 		quota: m.config.Store.QuotaBytes, cache: m.settings.valueCache(), gates: m.config.Gates.States(),
 		maxPending: m.settings.replicaOptions().PendingBytes, priority: m.config.Healing.LeaderPriority,
 	}
-	for _, topic := range [][]family{memberFamilies(), conditionFamilies(), keyFamilies(), storeFamilies(), processFamilies()} {
-		c.families = append(c.families, topic...)
-	}
+	c.families = slices.Concat(memberFamilies(), conditionFamilies(), keyFamilies(), storeFamilies(), processFamilies())
 	m.registry.MustRegister(c)
 	registerCompatibilityMetrics(m.registry)
 }

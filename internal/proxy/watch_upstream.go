@@ -1,6 +1,8 @@
 package proxy
 
 import (
+	"cmp"
+
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/base/wire"
@@ -74,9 +76,7 @@ func (u *upstreamWatch) createLocked(start int64) {
 func (u *upstreamWatch) createdLocked(r *response) {
 	m := u.stream
 	ws := m.set
-	if u.next == 0 {
-		u.next = r.revision + 1
-	}
+	u.next = cmp.Or(u.next, r.revision+1)
 	needsHistory := u.next <= r.revision
 	if needsHistory && !m.key.history && u.mergeTargetLocked() == nil {
 		m.cancelLocked(r.id)

@@ -1,6 +1,7 @@
 package ui
 
 import (
+	"cmp"
 	"context"
 	"errors"
 
@@ -42,9 +43,7 @@ func (s source) Scan(ctx context.Context, q browse.Query, visit func(*mvccpb.Key
 	if err != nil {
 		return 0, err
 	}
-	if q.Revision == 0 {
-		q.Revision = keys.Revision()
-	}
+	q.Revision = cmp.Or(q.Revision, keys.Revision())
 	for more := true; more && ctx.Err() == nil; {
 		page, err := keys.Range(mvcc.Query{
 			Span:        spanOf(q.Interval),

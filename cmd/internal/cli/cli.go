@@ -121,9 +121,7 @@ func hintFor(cmd *cobra.Command, args []string, err error, terminal bool) string
 
 // OneOf returns a shell completion function for a flag with a fixed set of values.
 func OneOf(words ...string) cobra.CompletionFunc {
-	return func(*cobra.Command, []string, string) ([]string, cobra.ShellCompDirective) {
-		return words, cobra.ShellCompDirectiveDefault
-	}
+	return cobra.FixedCompletions(words, cobra.ShellCompDirectiveDefault)
 }
 
 // Formats returns the values of --write-out.

@@ -51,9 +51,7 @@ func Pages(read RangeFunc, query browse.Query) iter.Seq2[*pb.RangeResponse, erro
 			if !yield(page, err) || err != nil {
 				return
 			}
-			if q.Revision == 0 {
-				q.Revision = page.Header.GetRevision()
-			}
+			q.Revision = cmp.Or(q.Revision, page.Header.GetRevision())
 			if !page.More || len(page.Kvs) == 0 {
 				q.From = q.To
 				ends = ends[:len(ends)-1]

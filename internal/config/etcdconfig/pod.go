@@ -1,6 +1,7 @@
 package etcdconfig
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"path/filepath"
@@ -76,9 +77,7 @@ func movedDirectories(spec, container *yaml.Node) map[string]string {
 				continue
 			}
 			outside := filepath.Join(textOf(child(child(volume, "hostPath"), "path")), textOf(child(mount, "subPath")))
-			if outside == "" {
-				outside = "no directory of the host"
-			}
+			outside = cmp.Or(outside, "no directory of the host")
 			if outside != filepath.Clean(inside) {
 				moved[inside] = outside
 			}

@@ -221,11 +221,7 @@ func (r *record) saveOriginals() error {
 	if err := errors.Join(atomicfile.SyncDir(filepath.Dir(stateDir)), os.RemoveAll(originalsDir)); err != nil {
 		return err
 	}
-	paths := append([]string{}, r.EtcdSettings...)
-	for path := range r.Files {
-		paths = append(paths, path)
-	}
-	for _, path := range paths {
+	for _, path := range slices.AppendSeq(slices.Clone(r.EtcdSettings), maps.Keys(r.Files)) {
 		content, err := bounded.ReadFile(path)
 		if err == nil {
 			err = writeFile(originalOf(path), string(content), atomicfile.Options{})

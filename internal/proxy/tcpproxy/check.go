@@ -97,8 +97,7 @@ func (p *Proxy) check(ctx context.Context, t *target) error {
 		return conn.Close()
 	}
 	err := p.verify(ctx, t, t.host)
-	var misnamed x509.HostnameError
-	if t.otherName != "" && errors.As(err, &misnamed) {
+	if _, isMisnamed := errors.AsType[x509.HostnameError](err); isMisnamed && t.otherName != "" {
 		return p.verify(ctx, t, t.otherName)
 	}
 	return err
