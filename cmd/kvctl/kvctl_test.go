@@ -66,7 +66,7 @@ func TestTheReferenceIsCurrent(t *testing.T) {
 // storage engine, consensus or API layers; storage/vfs only wraps the operating system's files.
 var clientPackages = strings.Fields(`
 	backup/keyhistory
-	api/apierror limit/usage base/atomicfile base/bounded base/bytesize base/clock base/etcdversion base/manual base/pemfile base/prose
+	api/apierror limit/usage base/atomicfile base/bounded base/bytesize base/clock base/etcdversion base/manual base/parallel base/pemfile base/prose
 	base/roff base/shell base/table base/terminal
 	base/terminal/progress base/textfile base/userpath base/wire client/apiclient client/browse client/certdir client/keys
 	client/loadtest client/mirror client/snapshotfile client/subprocess client/txnsyntax state/kvhash cluster/procedure state/quorum
