@@ -13,6 +13,7 @@ import (
 	"kvd/internal/base/atomicfile"
 	"kvd/internal/base/bounded"
 	"kvd/internal/base/clock"
+	"kvd/internal/base/parallel"
 	"kvd/internal/health"
 	"kvd/internal/state/member"
 )
@@ -113,7 +114,7 @@ func (e *env) compareCopy(ctx context.Context, id member.ID, limit time.Duration
 	defer cancel()
 	began := time.Now()
 	rev := member.Hash{At: v.Keys.Revision(), Compacted: v.Keys.Compacted()}.Request()
-	results := inParallel(ready, func(m member.Member) (a hashResult) {
+	results := parallel.Map(ready, func(m member.Member) (a hashResult) {
 		a.member = m
 		if m.ID == e.ID {
 			a.hash, a.err = OwnHash(ctx, e.Member.View, e.Member.Flush, rev)
@@ -149,7 +150,7 @@ func (e *env) compareCopy(ctx context.Context, id member.ID, limit time.Duration
 func (e *env) caughtUp(ctx context.Context, members []member.Member) (ready, absent []member.Member) {
 	ctx, cancel := context.WithTimeout(ctx, e.options.RequestTimeout)
 	defer cancel()
-	errs := inParallel(members, func(m member.Member) error {
+	errs := parallel.Map(members, func(m member.Member) error {
 		if m.ID == e.ID {
 			return e.Member.Barrier(ctx)
 		}

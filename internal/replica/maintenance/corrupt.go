@@ -12,6 +12,7 @@ import (
 
 	"kvd/internal/base/clock"
 	"kvd/internal/base/metric"
+	"kvd/internal/base/parallel"
 	"kvd/internal/health"
 	"kvd/internal/state"
 	"kvd/internal/state/member"
@@ -117,7 +118,7 @@ func (c *corruptionChecker) findCorrupt(ctx context.Context, members []member.Me
 	now := c.Member.View().Keys
 	ctx, cancel = context.WithTimeout(ctx, c.options.RequestTimeout)
 	defer cancel()
-	results = inParallel(results, func(a hashResult) hashResult {
+	results = parallel.Map(results, func(a hashResult) hashResult {
 		if reason := c.divergence(ctx, a, own, now); reason != "" {
 			c.Logger.Error("a member's revisions have diverged from the leader's: "+reason, "remote-peer-id", a.member.ID.String())
 			a.diverged = true

@@ -7,6 +7,7 @@ import (
 	"maps"
 	"slices"
 
+	"kvd/internal/base/parallel"
 	"kvd/internal/state"
 	"kvd/internal/state/member"
 	"kvd/internal/state/mvcc"
@@ -54,7 +55,7 @@ func (r hashResult) differs(own member.Hash) bool {
 
 // requestHashes requests the members' hashes at rev.
 func requestHashes(ctx context.Context, others Others, of []member.Member, rev int64) []hashResult {
-	return inParallel(of, func(m member.Member) hashResult {
+	return parallel.Map(of, func(m member.Member) hashResult {
 		h, err := others.HashKV(ctx, m, rev)
 		return hashResult{member: m, hash: h, err: err}
 	})
@@ -71,7 +72,7 @@ func excludeCompacting(ctx context.Context, others Others, v *state.View, own me
 	if !own.IsUnreliableOnEtcd(v.Keys.LiveKeys() == 0) {
 		return results
 	}
-	return inParallel(results, func(a hashResult) hashResult {
+	return parallel.Map(results, func(a hashResult) hashResult {
 		if !a.differs(own) {
 			return a
 		}

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"kvd/internal/base/clock"
+	"kvd/internal/base/parallel"
 	"kvd/internal/state/member"
 )
 
@@ -194,7 +195,7 @@ func (w *HistoryWatch) requestReports(ctx context.Context, of []member.Member, l
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	reports := map[member.ID]member.Report{}
-	responses := inParallel(of, func(m member.Member) *member.Report {
+	responses := parallel.Map(of, func(m member.Member) *member.Report {
 		if r, err := w.Others.Report(ctx, m); err == nil {
 			return &r
 		}

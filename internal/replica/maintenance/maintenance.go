@@ -286,17 +286,6 @@ func namesOf(members ...member.Member) string {
 	return strings.Join(names, ", ")
 }
 
-// inParallel calls ask for all members concurrently, and returns the results in the same order.
-func inParallel[M, T any](members []M, ask func(M) T) []T {
-	results := make([]T, len(members))
-	var all sync.WaitGroup
-	for i, m := range members {
-		all.Go(func() { results[i] = ask(m) })
-	}
-	all.Wait()
-	return results
-}
-
 func (e *env) propose(ctx context.Context, r *state.Request) error {
 	ctx, cancel := context.WithTimeout(ctx, e.options.RequestTimeout)
 	defer cancel()

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"kvd/internal/base/parallel"
 	"kvd/internal/state/member"
 )
 
@@ -137,7 +138,7 @@ func (w *HistoryWatch) checkNotAhead(
 	ctx, cancel := context.WithTimeout(ctx, startReportTimeout)
 	defer cancel()
 	at := self.History.Applied
-	behind := inParallel(results, func(a hashResult) bool {
+	behind := parallel.Map(results, func(a hashResult) bool {
 		switch theirs := reports[a.member.ID].History.Applied; {
 		case !listsSelf(a.member):
 			return false

@@ -11,6 +11,7 @@ import (
 
 	"kvd/internal/base/clock"
 	"kvd/internal/base/etcdversion"
+	"kvd/internal/base/parallel"
 	"kvd/internal/state"
 	"kvd/internal/state/member"
 )
@@ -182,7 +183,7 @@ type serverVersion struct {
 func (e *env) serverVersions(ctx context.Context, v *state.View) []serverVersion {
 	ctx, cancel := context.WithTimeout(ctx, e.options.VersionTimeout)
 	defer cancel()
-	return inParallel(v.Members.Members(), func(m member.Member) serverVersion {
+	return parallel.Map(v.Members.Members(), func(m member.Member) serverVersion {
 		s := serverVersion{id: m.ID, text: e.options.Version}
 		if m.ID != e.ID {
 			s.text, s.err = e.Others.Version(ctx, m)
