@@ -194,7 +194,7 @@ func runMoveLeader(p *program, cmd *cobra.Command, args []string) error {
 
 // dialLeader connects to the leader if kvctl runs on a member's host, and the leader accepts it. Otherwise it returns nil.
 func (s *session) dialLeader(ctx context.Context, local *clientv3.Client, id uint64) *clientv3.Client {
-	if s.etcdctl || !s.UsesLocalSocket() {
+	if _, isSocket := s.GivenSocket(); s.etcdctl || !isSocket && !s.UsesLocalSocket() {
 		return nil
 	}
 	leader, _ := apiclient.FindMember(ctx, local, fmt.Sprintf("%x", id), clientv3.WithSerializable()) // It has no URLs after an error.
