@@ -110,7 +110,7 @@ func (s *session) hint(err error) string {
 // certificate of a member's host admits kvctl there, but names no user.
 func (s *session) maintenanceHint(err error) string {
 	if errors.Is(err, rpctypes.ErrUserNotFound) && s.globals.cert == "" {
-		return "that member runs etcd or an older kvd, or its peer port is unreachable; run the command on its host, " +
+		return "that member runs etcd or an older kvd, or its peer port is unreachable or lacks TLS; run the command on its host, " +
 			"or use --endpoints and a certificate from \"kvctl client-certificate NAME --role=root\""
 	}
 	return s.hint(err)

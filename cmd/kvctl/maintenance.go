@@ -137,7 +137,7 @@ If you set --command-timeout, kvctl waits until it expires. The member may then 
 defragmenting, so kvctl skips the remaining endpoints.
 
 With authentication enabled, --cluster needs the root role. With the built-in CA, it is
-enough to run the command with sudo on a member's host.
+enough to run the command with sudo on a voter's host.
 `,
 		GroupID: groupCluster,
 		Run:     p.run(runDefrag),

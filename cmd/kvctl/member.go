@@ -135,7 +135,7 @@ func newMoveLeaderCommand(p *program) *cobra.Command {
 		Use:   "move-leader <transferee-member-id>",
 		Short: "Transfers leadership to another member",
 		Long: `Transfers leadership to another member, specified by its hexadecimal ID or its name.
-On a member's host, kvctl finds the current leader. Otherwise, list it in --endpoints. The
+On a voter's host, kvctl finds the current leader. Otherwise, list it in --endpoints. The
 command fails immediately if the target reports that it cannot write, for example because
 its disk hangs.
 `,

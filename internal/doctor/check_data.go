@@ -105,7 +105,7 @@ func (e *examination) checkLimits(r *report) {
 		if float64(l.Used) <= quotaProblem*float64(l.Value) {
 			continue
 		}
-		raise := fmt.Sprintf("role limit %s %s=%d", shell.Quote(l.Role), l.Kind, 2*l.Value)
+		raise := fmt.Sprintf("role limit %s %s=%d", shell.Quote(l.Role), l.Kind, 2*max(l.Value, l.Used, 1))
 		if l.Prefix != "" {
 			raise += " --prefix=" + shell.Quote(l.Prefix)
 		}

@@ -111,7 +111,7 @@ func (c *Connector) relay(ctx context.Context, endpoint, method string, request 
 	probe, cancel := context.WithTimeout(ctx, c.Timeout/2) // The request may have no deadline, or need the rest of it.
 	defer cancel()
 	url := c.peerURLOf(probe, endpoint)
-	if url == "" || c.CheckReachable(probe, url) != nil {
+	if !strings.HasPrefix(url, "https://") || c.CheckReachable(probe, url) != nil {
 		return result, errors.ErrUnsupported
 	}
 	message, err := proto.Marshal(request)
@@ -127,7 +127,9 @@ func (c *Connector) relay(ctx context.Context, endpoint, method string, request 
 		return result, err
 	}
 	resp, err := c.Do(url, r)
-	if err != nil {
+	if err != nil && doctor.RejectedHandshake.In(err.Error()) { // TLS 1.3 reports that only with the first response.
+		return result, errors.ErrUnsupported
+	} else if err != nil {
 		return result, err
 	}
 	defer resp.Body.Close()
