@@ -33,7 +33,7 @@ func TestWebUIOfAManagedHostShowsAllMembers(t *testing.T) {
 		return answer
 	}
 	json.Unmarshal(ask("sign-in", `{"link":"`+secret+`"}`), &signedIn)
-	for path, want := range map[string]string{"cluster": "healthy: 3 of 3 ", "findings": "3 members have identical data"} {
+	for path, want := range map[string]string{"cluster": `"healthy","detail":": 3 of 3 `, "findings": "3 members have identical data"} {
 		testkit.Retry(t, "the page", func(context.Context) error {
 			if answer := string(ask(path, `{"hashes":true}`)); !strings.Contains(answer, want) {
 				return fmt.Errorf("%s: %s", path, answer)

@@ -26,7 +26,7 @@ func TestMembersReplaceThemselvesInTheSandbox(t *testing.T) {
 		h.waitFor("cat /var/lib/kvd-rejoin/member.json", `"kvd1"`, `"kvd2"`, `"kvd3"`, `"secret"`)
 		h.expect("stat -c '%a %U' /var/lib/kvd-rejoin/member.json", "600 kvd")
 	}
-	one.expectFailure(1, "TERM=dumb script -qec 'kvctl endpoint hashkv --cluster' /dev/null", "run the command without --cluster") // Hints appear only on a terminal.
+	one.waitFor("kvctl endpoint hashkv --cluster", "https://10.78.0.1:2379, ", "https://10.78.0.2:2379, ", "https://10.78.0.3:2379, ")
 	replaces := func(h *host, fault, report string) {
 		old := two.run("kvctl member list | grep " + h.name + " | cut -d, -f1")
 		h.run("systemctl stop kvd; " + fault + "; systemctl start --no-block kvd")

@@ -66,7 +66,7 @@ func TestUIFollowsAClusterThatLosesQuorum(t *testing.T) {
 	b.sees("#health .warn", "DEGRADED")
 	b.sees("#members", "m3 down", "Error connection refused")
 	var findings []struct{ Check, Found, Remedy string }
-	printed, _ := oracle.Kvctl(t).Run(t, "doctor", "-w", "json", root, "--endpoints="+m.ClientURL)
+	printed, _ := oracle.Kvctl(t).Run(t, "doctor", "-w", "json", root, "--endpoints="+m.socket)
 	if json.Unmarshal([]byte(printed), &findings); len(findings) == 0 || findings[0].Check != "members" || findings[0].Remedy == "" {
 		t.Fatalf("doctor: %s", printed)
 	}
@@ -148,7 +148,7 @@ func TestMemberWithoutQuorumQueriesPeersAsTheUIUser(t *testing.T) {
 			alice.gets("key", `{"key":"/one"}`, 200, `"text":"2"`)
 			testkit.Eventually(t, "two answer", func() bool {
 				_, answer := alice.post("cluster", `{}`)
-				return strings.Contains(answer, "NO QUORUM: 2 of 4")
+				return strings.Contains(answer, `"NO QUORUM","detail":": 2 of 4`)
 			})
 		})
 	}

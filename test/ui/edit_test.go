@@ -397,5 +397,5 @@ func TestTheMemberEnforcesTheRulesOfEditing(t *testing.T) {
 	testkit.Value(pb.NewMaintenanceClient(m.dialSocket()).Alarm(t.Context(), alarm))(t)
 	root := c.signedIn(`{"user":"root","password":"rootsecret"}`)
 	root.gets("put", `{"key":"/full"}`, 422, "database space exceeded")
-	root.gets("cluster", `{}`, 200, "WRITES REFUSED by an alarm")
+	root.gets("cluster", `{}`, 200, `"verdict":"writes-refused"`)
 }
