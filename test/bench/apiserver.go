@@ -7,6 +7,8 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"time"
+
+	"kvd/test/bench/harness"
 )
 
 // apiServerName is the workload of a real kube-apiserver. README.md describes it.
@@ -57,7 +59,7 @@ type apiServerLoad struct {
 	server  *kubeAPIServer
 	random  *rand.Rand
 	writes  int
-	samples []memory // of every member in every second of the current interval
+	samples []harness.Memory // of every member in every second of the current interval
 }
 
 func (l *apiServerLoad) createObjects(ctx context.Context) error {

@@ -13,6 +13,7 @@ import (
 	"go.uber.org/zap"
 
 	"kvd/internal/base/clock"
+	"kvd/test/bench/harness"
 )
 
 // Names of metrics of catch-ups. In a workload's results, each follows the name of a size.
@@ -173,7 +174,7 @@ func (t *catchUpTrial) repeat(ctx context.Context) (metrics, error) {
 		cpus = append(cpus, micros(cpu))
 		walls = append(walls, micros(wall))
 	}
-	return metrics{name + catchUpCPU: median(cpus), name + catchUpWall: median(walls)}, nil
+	return metrics{name + catchUpCPU: harness.Median(cpus), name + catchUpWall: harness.Median(walls)}, nil
 }
 
 // once creates the watches, and waits for their markers or the timeout.
@@ -217,7 +218,7 @@ func (t *catchUpTrial) once(ctx context.Context) (cpu, wall time.Duration, unfin
 // running thread only at each tick, which is too coarse for a trial of a few milliseconds.
 func restingCPU(p *process) (time.Duration, error) {
 	time.Sleep(5 * time.Millisecond)
-	return cpuClock(p.Pid())
+	return harness.CPUClock(p.Pid())
 }
 
 // receiveMarkers returns how many of the stream's watches have received their marker. Any other event is an error.

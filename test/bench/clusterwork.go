@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/base/clock"
+	"kvd/test/bench/harness"
 )
 
 // Names of metrics of clusters.
@@ -102,7 +103,7 @@ func failOvers(ctx context.Context, cs *clusterStage) (metrics, error) {
 	slices.Sort(gaps)
 	return metrics{
 		"ops":       float64(len(gaps)),
-		failOver:    micros(time.Duration(percentile(gaps, 50))),
+		failOver:    micros(time.Duration(harness.Percentile(gaps, 50))),
 		failOverMax: micros(time.Duration(gaps[len(gaps)-1])),
 	}, nil
 }
@@ -224,8 +225,8 @@ func catchUp(ctx context.Context, cs *clusterStage) (metrics, error) {
 		"ops":            float64(len(latencies)),
 		caughtUp:         wall.Seconds(),
 		"catch_up_cpu_s": (after.CPU - before.CPU).Seconds(),
-		latencyMedian:    micros(time.Duration(percentile(latencies, 50))),
-		latencyTail:      micros(time.Duration(percentile(latencies, 99))),
+		latencyMedian:    micros(time.Duration(harness.Percentile(latencies, 50))),
+		latencyTail:      micros(time.Duration(harness.Percentile(latencies, 99))),
 	}, nil
 }
 

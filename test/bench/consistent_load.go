@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"kvd/internal/base/clock"
+	"kvd/test/bench/harness"
 )
 
 // Names of metrics of consistent reads. The CPU times are per second of the schedule.
@@ -55,9 +56,9 @@ func (s *consistentStage) measure(ctx context.Context, name string, reads readLo
 	var t tally
 	var serverCPU time.Duration
 	m, err := st.window(name, func() (tally, error) {
-		before, errBefore := cpuClock(s.server.Pid())
+		before, errBefore := harness.CPUClock(s.server.Pid())
 		t, err = w.beside(ctx, st.duration, read)
-		after, errAfter := cpuClock(s.server.Pid())
+		after, errAfter := harness.CPUClock(s.server.Pid())
 		serverCPU = after - before
 		return t, errors.Join(err, errBefore, errAfter)
 	})
@@ -71,7 +72,7 @@ func (s *consistentStage) measure(ctx context.Context, name string, reads readLo
 	if served, sent := cached-cachedBefore, warm.ops+t.ops; served < sent {
 		return nil, fmt.Errorf("the watch cache served only %d of %d reads", served, sent)
 	}
-	m[latencyP90] = micros(time.Duration(percentile(t.latencies, 90)))
+	m[latencyP90] = micros(time.Duration(harness.Percentile(t.latencies, 90)))
 	m[membersCPU] = m[cpuPerOp] * m["ops"] / st.duration.Seconds()
 	m[apiServerCPU] = micros(serverCPU) / st.duration.Seconds()
 	m[combinedCPU] = m[membersCPU] + m[apiServerCPU]

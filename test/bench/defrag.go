@@ -12,6 +12,7 @@ import (
 	grpcstatus "google.golang.org/grpc/status"
 
 	"kvd/internal/base/clock"
+	"kvd/test/bench/harness"
 )
 
 const defragName = "defrag"
@@ -110,7 +111,7 @@ func (p *process) defragment(ctx context.Context, idle time.Duration, seed uint6
 	if err != nil {
 		return nil, fmt.Errorf("while it compacts: %w", err)
 	}
-	before, err := usageOf(p.Pid())
+	before, err := harness.UsageOf(p.Pid())
 	if err != nil {
 		return nil, err
 	}
@@ -124,19 +125,19 @@ func (p *process) defragment(ctx context.Context, idle time.Duration, seed uint6
 	if err != nil {
 		return nil, fmt.Errorf("while it defragments: %w", err)
 	}
-	after, err := usageOf(p.Pid())
+	after, err := harness.UsageOf(p.Pid())
 	if err != nil {
 		return nil, err
 	}
-	idleAt, busyAt := float64(percentile(alone, 99)), float64(percentile(busy, 99))
+	idleAt, busyAt := float64(harness.Percentile(alone, 99)), float64(harness.Percentile(busy, 99))
 	return metrics{
 		"ops":          float64(len(busy)),
 		idleTail:       idleAt / 1e3,
 		latencyTail:    busyAt / 1e3,
-		latencyMedian:  float64(percentile(busy, 50)) / 1e3,
+		latencyMedian:  float64(harness.Percentile(busy, 50)) / 1e3,
 		tailOfIdle:     busyAt / idleAt,
 		defragWall:     wall.Seconds(),
-		compactOfIdle:  float64(percentile(compacting, 99)) / idleAt,
+		compactOfIdle:  float64(harness.Percentile(compacting, 99)) / idleAt,
 		compactWall:    compacted.Seconds(),
 		"defrag_cpu_s": (after.CPU - before.CPU).Seconds(),
 	}, nil

@@ -13,6 +13,7 @@ import (
 	"go.etcd.io/etcd/client/v3/concurrency"
 
 	"kvd/internal/base/clock"
+	"kvd/test/bench/harness"
 )
 
 const (
@@ -216,7 +217,7 @@ func (p *prober) results() metrics {
 		}
 	}
 	slices.Sort(delays)
-	m[delayMedian] = micros(time.Duration(percentile(delays, 50)))
-	m[delayMax] = micros(time.Duration(percentile(delays, 100)))
+	m[delayMedian] = micros(time.Duration(harness.Percentile(delays, 50)))
+	m[delayMax] = micros(time.Duration(harness.Percentile(delays, 100)))
 	return m
 }

@@ -17,6 +17,7 @@ import (
 	"go.uber.org/zap"
 
 	"kvd/internal/base/clock"
+	"kvd/test/bench/harness"
 )
 
 // fleetServers are the processes that serve a fleet. Only one goroutine may call its methods.
@@ -37,7 +38,7 @@ func (s *fleetServers) start(ctx context.Context) error {
 	if s.workload.access == byProxy {
 		return s.startWithProxy(ctx)
 	}
-	files, err := writeCertificate(s.dir, benchUser)
+	files, err := harness.WriteCertificate(s.dir, benchUser)
 	if err != nil {
 		return err
 	}
@@ -51,7 +52,7 @@ func (s *fleetServers) start(ctx context.Context) error {
 		s.config.TLS.GetClientCertificate = nil
 	}
 	for _, p := range s.cluster.members {
-		p.tlsFlags = certificateFlags(files)
+		p.tlsFlags = harness.CertificateFlags(files)
 	}
 	if err := s.cluster.useTLS(); err != nil {
 		return err

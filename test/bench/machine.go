@@ -15,6 +15,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"kvd/test/bench/harness"
 	"kvd/test/oracle"
 )
 
@@ -52,7 +53,7 @@ func describe(dir string) (machine, error) {
 	m := machine{
 		CPU:        textAfter(cpuinfo, "model name"),
 		Cores:      runtime.NumCPU(),
-		MemoryGB:   float64(numberAfter(meminfo, "MemTotal:")) * 1024 / 1e9,
+		MemoryGB:   float64(harness.NumberAfter(meminfo, "MemTotal:")) * 1024 / 1e9,
 		Kernel:     unix.ByteSliceToString(name.Sysname[:]) + " " + unix.ByteSliceToString(name.Release[:]),
 		FileSystem: fileSystem(dir),
 		Load:       strings.TrimSpace(string(load)),
@@ -115,7 +116,7 @@ func fsyncLatency(dir string) (p50, p99 float64, err error) {
 		took = append(took, int64(time.Since(at)))
 	}
 	slices.Sort(took)
-	return micros(time.Duration(percentile(took, 50))), micros(time.Duration(percentile(took, 99))), nil
+	return micros(time.Duration(harness.Percentile(took, 50))), micros(time.Duration(harness.Percentile(took, 99))), nil
 }
 
 // newSubject looks at a binary.

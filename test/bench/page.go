@@ -7,6 +7,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/test/bench/harness"
 )
 
 const (
@@ -48,7 +50,7 @@ func pages(ctx context.Context, st *stage) (metrics, error) {
 		cpu = append(cpu, m[1][cpuPerOp]/m[0][cpuPerOp])
 		latency = append(latency, m[1][latencyMedian]/m[0][latencyMedian])
 	}
-	m[1][cpuOfFew], m[1][medianOfFew] = median(cpu), median(latency)
+	m[1][cpuOfFew], m[1][medianOfFew] = harness.Median(cpu), harness.Median(latency)
 	return m[1], nil
 }
 

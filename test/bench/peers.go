@@ -13,6 +13,8 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
+
+	"kvd/test/bench/harness"
 )
 
 // Names of the workloads that compare kvd with other systems, its peers.
@@ -195,9 +197,9 @@ func (r *results) peerTable() [][]string {
 			if len(other) == 0 {
 				continue
 			}
-			ratio, g := median(kvd)/median(other), l.goals[name]
+			ratio, g := harness.Median(kvd)/harness.Median(other), l.goals[name]
 			cells = append(cells, []string{
-				l.work, l.figure, name, figure(l.metric, median(other)), figure(l.metric, median(kvd)),
+				l.work, l.figure, name, figure(l.metric, harness.Median(other)), figure(l.metric, harness.Median(kvd)),
 				figure("", ratio), byRound(kvd, other), g.String(), g.reached(ratio),
 			})
 		}

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"kvd/internal/base/clock"
+	"kvd/test/bench/harness"
 )
 
 // Names of the metrics of the population workloads.
@@ -114,8 +115,8 @@ func (b *benchmark) runPopulation(ctx context.Context, sub *subject, w populatio
 // phase is the measurement of a population's arrival, stay or departure.
 type phase struct {
 	wall, cpu time.Duration
-	tail      float64 // µs
-	memory    memory  // at its end
+	tail      float64        // µs
+	memory    harness.Memory // at its end
 }
 
 // measurePopulation measures a population of n, with ordinary puts in the background. The cost of the puts is
@@ -138,7 +139,7 @@ func (p *process) measurePopulation(ctx context.Context, group population, n int
 		{"stay", &stay, func() error { return group.stay(ctx, d) }},
 		{"leave", &leave, func() (err error) { lag, err = group.leave(ctx); return err }},
 	} {
-		before, err := usageOf(p.Pid())
+		before, err := harness.UsageOf(p.Pid())
 		if err != nil {
 			return nil, err
 		}
@@ -150,12 +151,12 @@ func (p *process) measurePopulation(ctx context.Context, group population, n int
 		if err != nil {
 			return nil, fmt.Errorf("while they %s: %w", each.name, err)
 		}
-		after, err := usageOf(p.Pid())
+		after, err := harness.UsageOf(p.Pid())
 		if err != nil {
 			return nil, err
 		}
-		*each.into = phase{wall: time.Since(began), cpu: after.CPU - before.CPU, tail: micros(time.Duration(percentile(latencies, 99)))}
-		if each.into.memory, err = memoryOf(p.Pid()); err != nil {
+		*each.into = phase{wall: time.Since(began), cpu: after.CPU - before.CPU, tail: micros(time.Duration(harness.Percentile(latencies, 99)))}
+		if each.into.memory, err = harness.MemoryOf(p.Pid()); err != nil {
 			return nil, err
 		}
 	}

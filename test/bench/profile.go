@@ -4,13 +4,14 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net/http"
 	"os"
 	"path/filepath"
 	"sync"
 	"time"
 
 	"github.com/google/pprof/profile"
+
+	"kvd/test/bench/harness"
 )
 
 // profiler fetches profiles from the servers under load. An empty directory
@@ -54,27 +55,9 @@ func (f profiler) file(p *process, workload, kind string) string {
 }
 
 func (f profiler) fetch(p *process, what, workload, kind string) {
-	if err := download("http://"+p.addr+"/debug/pprof/"+what, f.file(p, workload, kind)); err != nil {
+	if err := harness.Download("http://"+p.addr+"/debug/pprof/"+what, f.file(p, workload, kind)); err != nil {
 		fmt.Fprintf(f.log, "no profile: %v\n", err)
 	}
-}
-
-// download stores what a URL answers in a file.
-func download(url, name string) error {
-	client := http.Client{Timeout: 2 * time.Minute}
-	resp, err := client.Get(url)
-	if err != nil {
-		return err
-	}
-	defer resp.Body.Close()
-	if resp.StatusCode != http.StatusOK {
-		return fmt.Errorf("%s: %s", url, resp.Status)
-	}
-	body, err := io.ReadAll(resp.Body)
-	if err != nil {
-		return err
-	}
-	return os.WriteFile(name, body, 0o644)
 }
 
 // mergeProfiles merges the profiles and omits the path of the profiled binary, because the compiler needs

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"kvd/internal/base/clock"
+	"kvd/test/bench/harness"
 )
 
 // The workload with many distinct watches behind a proxy, and its metrics.
@@ -136,7 +137,7 @@ func (b *benchmark) measureIdleWatches(ctx context.Context, front, member *proce
 	}
 	cost.frontMB = float64(samples[0].Anon) / 1e6
 	cost.memberMB = float64(samples[1].Anon) / 1e6
-	before, err := usageOf(front.Pid())
+	before, err := harness.UsageOf(front.Pid())
 	if err != nil {
 		return cost, err
 	}
@@ -144,7 +145,7 @@ func (b *benchmark) measureIdleWatches(ctx context.Context, front, member *proce
 	if err := clock.Sleep(ctx, idle); err != nil {
 		return cost, err
 	}
-	after, err := usageOf(front.Pid())
+	after, err := harness.UsageOf(front.Pid())
 	if err != nil {
 		return cost, err
 	}

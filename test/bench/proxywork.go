@@ -11,6 +11,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"kvd/test/bench/harness"
 )
 
 // Names of metrics of proxies.
@@ -94,7 +96,7 @@ func added(ctx context.Context, ps *proxyStage) (metrics, error) {
 	for _, each := range took {
 		slices.Sort(each)
 	}
-	at := func(which int, p float64) float64 { return micros(time.Duration(percentile(took[which], p))) }
+	at := func(which int, p float64) float64 { return micros(time.Duration(harness.Percentile(took[which], p))) }
 	m[directMedian] = at(0, 50)
 	m[addedMedian] = at(1, 50) - at(0, 50)
 	m[addedTail] = at(1, 99) - at(0, 99)
@@ -181,13 +183,7 @@ func scrapeAll(ctx context.Context, url string, names ...string) ([]float64, err
 // proxyArgs is the command line of a proxy in front of the members with the given addresses.
 func proxyArgs(name string, members ...string) func(p *process, profiling bool) []string {
 	return func(p *process, profiling bool) []string {
-		args := []string{"grpc-proxy", "start", "--endpoints=" + strings.Join(members, ","), "--listen-addr=" + p.addr, "--advertise-client-url="}
-		if name != etcdName {
-			args = []string{
-				"--proxy=on", "--data-dir=" + p.DataDir,
-				"--proxy-endpoints=http://" + strings.Join(members, ",http://"), "--listen-client-urls=http://" + p.addr,
-			}
-		}
+		args := harness.ProxyArgs(name == etcdName, p.addr, p.DataDir, members...)
 		if profiling {
 			args = append(args, "--enable-pprof")
 		}

@@ -9,6 +9,7 @@ import (
 
 	"kvd/internal/base/clock"
 	"kvd/internal/testkit"
+	"kvd/test/bench/harness"
 )
 
 func TestHighestRateIsWithinATenthOfTheCapacity(t *testing.T) {
@@ -36,8 +37,8 @@ func TestScheduleCountsTheWaitForAFreeCaller(t *testing.T) {
 		load := schedule{perSecond: 100, duration: 10 * time.Second, limit: 50 * time.Millisecond}
 
 		got, met, err := load.run(t.Context(), slices.Repeat([]op{slow}, 3))
-		if err != nil || !met || got.ops != 1000 || percentile(got.latencies, 99) != int64(20*time.Millisecond) {
-			t.Errorf("three callers: %d operations, p99 %d ns, met %t, %v", got.ops, percentile(got.latencies, 99), met, err)
+		if err != nil || !met || got.ops != 1000 || harness.Percentile(got.latencies, 99) != int64(20*time.Millisecond) {
+			t.Errorf("three callers: %d operations, p99 %d ns, met %t, %v", got.ops, harness.Percentile(got.latencies, 99), met, err)
 		}
 		// One caller falls behind by 10 ms each time. The fourth operation is the first late one,
 		// and the eleventh late one ends the load.

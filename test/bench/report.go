@@ -10,6 +10,8 @@ import (
 	"strings"
 	"text/tabwriter"
 	"time"
+
+	"kvd/test/bench/harness"
 )
 
 // Names of the columns.
@@ -124,25 +126,25 @@ func (r *results) table() [][]string {
 		if len(etcd)+len(kvd)+len(base) == 0 {
 			continue
 		}
-		ratio := median(kvd) / median(etcd)
+		ratio := harness.Median(kvd) / harness.Median(etcd)
 		compared := ratio
 		if l.goal.own {
-			compared = median(kvd)
+			compared = harness.Median(kvd)
 		}
 		if l.goal.base {
-			compared = median(kvd) / median(base)
+			compared = harness.Median(kvd) / harness.Median(base)
 		}
 		if l.goal.versus != "" {
-			compared = median(kvd) / median(r.values(l.goal.versus, kvdName, l.metric))
+			compared = harness.Median(kvd) / harness.Median(r.values(l.goal.versus, kvdName, l.metric))
 		}
 		row := []string{
 			work, l.figure,
-			figure(l.metric, median(etcd)), figure(l.metric, median(kvd)),
+			figure(l.metric, harness.Median(etcd)), figure(l.metric, harness.Median(kvd)),
 			figure("", ratio), byRound(kvd, etcd),
 			l.goal.of(l.metric), l.goal.reached(compared),
 		}
 		if hasBase {
-			row = append(row, figure(l.metric, median(base)), figure("", median(kvd)/median(base)), byRound(kvd, base))
+			row = append(row, figure(l.metric, harness.Median(base)), figure("", harness.Median(kvd)/harness.Median(base)), byRound(kvd, base))
 		}
 		cells = append(cells, row)
 		work = "" // only a workload's first line shows its name
@@ -152,7 +154,7 @@ func (r *results) table() [][]string {
 
 // byRound writes the smallest and the largest ratio of a round.
 func byRound(over, under []float64) string {
-	low, high := pairwise(over, under)
+	low, high := harness.Pairwise(over, under)
 	if math.IsNaN(low) {
 		return "–"
 	}

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/base/clock"
+	"kvd/test/bench/harness"
 )
 
 const (
@@ -105,7 +106,7 @@ func (t *restartTrial) first(ctx context.Context) (metrics, error) {
 			return nil, err
 		}
 		m := metrics{"fill_s": time.Since(at).Seconds()}
-		u, err := usageOf(p.Pid())
+		u, err := harness.UsageOf(p.Pid())
 		if err != nil {
 			return nil, err
 		}
@@ -117,7 +118,7 @@ func (t *restartTrial) first(ctx context.Context) (metrics, error) {
 // again starts the server on the filled directory and stops it.
 func (t *restartTrial) again(ctx context.Context) (metrics, error) {
 	return t.run(ctx, func(p *process) (metrics, error) {
-		u, err := usageOf(p.Pid())
+		u, err := harness.UsageOf(p.Pid())
 		if err != nil {
 			return nil, err
 		}
@@ -145,7 +146,7 @@ func (t *restartTrial) run(ctx context.Context, f func(p *process) (metrics, err
 	if err := clock.Sleep(ctx, t.settle); err != nil {
 		return nil, err
 	}
-	mem, err := memoryOf(p.Pid())
+	mem, err := harness.MemoryOf(p.Pid())
 	if err != nil {
 		return nil, err
 	}

@@ -8,6 +8,8 @@ import (
 	"slices"
 
 	"github.com/google/pprof/profile"
+
+	"kvd/test/bench/harness"
 )
 
 // serialStage is a part of kvd's write path that only one goroutine at a time can run.
@@ -92,7 +94,7 @@ func serialTimes(name string) clusterWorkload {
 
 // leaderTimes returns a member's total times since it started.
 func leaderTimes(ctx context.Context, p *process) (metrics, error) {
-	cpu, err := cpuClock(p.Pid())
+	cpu, err := harness.CPUClock(p.Pid())
 	if err != nil {
 		return nil, err
 	}

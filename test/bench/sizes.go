@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"kvd/internal/base/clock"
+	"kvd/test/bench/harness"
 )
 
 const (
@@ -212,7 +213,7 @@ func (g *growingStore) settled(ctx context.Context, m metrics) error {
 	if err := clock.Sleep(ctx, g.settle); err != nil {
 		return err
 	}
-	mem, err := memoryOf(g.process.Pid())
+	mem, err := harness.MemoryOf(g.process.Pid())
 	m.addMemory(mem)
 	m[peakAfter] = float64(mem.Peak) / 1e6
 	return err
@@ -295,7 +296,7 @@ func (g *growingStore) copyToLearner(ctx context.Context) (metrics, error) {
 	if err != nil {
 		return nil, err
 	}
-	mem, err := memoryOf(p.Pid())
+	mem, err := harness.MemoryOf(p.Pid())
 	if err != nil {
 		return nil, err
 	}

@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"os"
 	"time"
+
+	"kvd/test/bench/harness"
 )
 
 // This file has the workloads that compare memory. Each gives all servers the same number of requests, because a
@@ -101,9 +103,9 @@ func (st *stage) memoryAfter(workload string, ops int64, m metrics) error {
 }
 
 // appendMemory appends a sample of each process.
-func appendMemory(samples []memory, ps []*process) ([]memory, error) {
+func appendMemory(samples []harness.Memory, ps []*process) ([]harness.Memory, error) {
 	for _, p := range ps {
-		sample, err := memoryOf(p.Pid())
+		sample, err := harness.MemoryOf(p.Pid())
 		if err != nil {
 			return nil, err
 		}
@@ -112,8 +114,8 @@ func appendMemory(samples []memory, ps []*process) ([]memory, error) {
 	return samples, nil
 }
 
-func (m metrics) addMeanMemory(samples []memory) {
-	var mean memory
+func (m metrics) addMeanMemory(samples []harness.Memory) {
+	var mean harness.Memory
 	n := int64(len(samples))
 	for _, sample := range samples {
 		mean.Resident += sample.Resident / n
@@ -123,7 +125,7 @@ func (m metrics) addMeanMemory(samples []memory) {
 	m.addMemory(mean)
 }
 
-func (m metrics) addMeanPeak(samples []memory) {
+func (m metrics) addMeanPeak(samples []harness.Memory) {
 	var sum int64
 	for _, sample := range samples {
 		sum += sample.Peak

@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+
+	"kvd/test/bench/harness"
 )
 
 // The keys that every server holds before the first workload.
@@ -71,7 +73,7 @@ func (st *stage) window(workload string, f func() (tally, error)) (metrics, erro
 	if err != nil {
 		return nil, err
 	}
-	own, err := cpuClock(os.Getpid())
+	own, err := harness.CPUClock(os.Getpid())
 	if err != nil {
 		return nil, err
 	}
@@ -79,7 +81,7 @@ func (st *stage) window(workload string, f func() (tally, error)) (metrics, erro
 	if err != nil {
 		return nil, err
 	}
-	ownAfter, err := cpuClock(os.Getpid())
+	ownAfter, err := harness.CPUClock(os.Getpid())
 	if err != nil {
 		return nil, err
 	}
@@ -87,7 +89,7 @@ func (st *stage) window(workload string, f func() (tally, error)) (metrics, erro
 	if err != nil {
 		return nil, err
 	}
-	mem, err := memoryOf(st.process.Pid())
+	mem, err := harness.MemoryOf(st.process.Pid())
 	if err != nil {
 		return nil, err
 	}
@@ -112,8 +114,8 @@ func (st *stage) window(workload string, f func() (tally, error)) (metrics, erro
 		m[allocsPerOp] = (allocs - allocsBefore) / ops
 	}
 	if len(t.latencies) > 0 {
-		m[latencyMedian] = micros(time.Duration(percentile(t.latencies, 50)))
-		m[latencyTail] = micros(time.Duration(percentile(t.latencies, 99)))
+		m[latencyMedian] = micros(time.Duration(harness.Percentile(t.latencies, 50)))
+		m[latencyTail] = micros(time.Duration(harness.Percentile(t.latencies, 99)))
 	}
 	return m, nil
 }
@@ -141,12 +143,12 @@ func (st *stage) allocated() (bytes, objects float64, err error) {
 func (st *stage) servers() []*process { return append([]*process{st.process}, st.others...) }
 
 // usageOfAll adds up what the processes have consumed.
-func usageOfAll(ps []*process) (usage, error) {
-	var sum usage
+func usageOfAll(ps []*process) (harness.Usage, error) {
+	var sum harness.Usage
 	for _, p := range ps {
-		u, err := usageOf(p.Pid())
+		u, err := harness.UsageOf(p.Pid())
 		if err != nil {
-			return usage{}, err
+			return harness.Usage{}, err
 		}
 		sum.CPU += u.CPU
 		sum.Switches += u.Switches
@@ -156,7 +158,7 @@ func usageOfAll(ps []*process) (usage, error) {
 	return sum, nil
 }
 
-func (m metrics) addMemory(mem memory) {
+func (m metrics) addMemory(mem harness.Memory) {
 	const mb = 1e6
 	m[residentAfter] = float64(mem.Resident) / mb
 	m[anonAfter] = float64(mem.Anon) / mb

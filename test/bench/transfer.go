@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"time"
 
+	"kvd/test/bench/harness"
 	"kvd/test/oracle"
 )
 
@@ -102,7 +103,7 @@ func (b *benchmark) timeKvctl(ctx context.Context, p *process, m metrics, out io
 			m[name+"_cpu_s"] = (cmd.ProcessState.UserTime() + cmd.ProcessState.SystemTime()).Seconds()
 			return nil
 		case <-time.After(20 * time.Millisecond):
-			if memory, err := memoryOf(cmd.Process.Pid); err == nil { // It fails once the process has ended.
+			if memory, err := harness.MemoryOf(cmd.Process.Pid); err == nil { // It fails once the process has ended.
 				m[name+"_peak_mb"] = float64(memory.Peak) / 1e6
 			}
 		}

@@ -1,4 +1,4 @@
-package main
+package harness
 
 import (
 	"bytes"
@@ -11,27 +11,27 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// usage is what a process has consumed since it began, all of its threads
+// Usage is what a process has consumed since it began, all of its threads
 // together, also those that have ended.
-type usage struct {
+type Usage struct {
 	CPU        time.Duration // user and system
 	ReadBytes  int64         // fetched from the disk, not from the page cache
 	WriteBytes int64         // sent to the disk, as the kernel accounts it
 	Switches   int64         // context switches; only of the threads that still exist
 }
 
-// usageOf reads the usage of a process that still exists.
-func usageOf(pid int) (usage, error) {
-	cpu, err := cpuClock(pid)
+// UsageOf reads the usage of a process that still exists.
+func UsageOf(pid int) (Usage, error) {
+	cpu, err := CPUClock(pid)
 	if err != nil {
-		return usage{}, fmt.Errorf("cpu time of process %d: %w", pid, err)
+		return Usage{}, fmt.Errorf("cpu time of process %d: %w", pid, err)
 	}
 	// /proc/PID/io may be forbidden; the figure is then missing, which is no
 	// reason to lose the others.
 	io, _ := os.ReadFile(fmt.Sprintf("/proc/%d/io", pid))
-	return usage{
+	return Usage{
 		CPU: cpu, Switches: contextSwitches(pid),
-		ReadBytes: numberAfter(io, "read_bytes:"), WriteBytes: numberAfter(io, "write_bytes:"),
+		ReadBytes: NumberAfter(io, "read_bytes:"), WriteBytes: NumberAfter(io, "write_bytes:"),
 	}, nil
 }
 
@@ -40,14 +40,14 @@ func contextSwitches(pid int) (sum int64) {
 	threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/status", pid)) // The pattern is valid.
 	for _, path := range threads {
 		status, _ := os.ReadFile(path) // The thread may have exited.
-		sum += numberAfter(status, "voluntary_ctxt_switches:") + numberAfter(status, "nonvoluntary_ctxt_switches:")
+		sum += NumberAfter(status, "voluntary_ctxt_switches:") + NumberAfter(status, "nonvoluntary_ctxt_switches:")
 	}
 	return sum
 }
 
-// cpuClock reads the kernel's CPU clock of a process: nanoseconds, where
+// CPUClock reads the kernel's CPU clock of a process: nanoseconds, where
 // /proc/PID/stat counts in ticks of 10 ms.
-func cpuClock(pid int) (time.Duration, error) {
+func CPUClock(pid int) (time.Duration, error) {
 	const schedulerClock = 2 // CPUCLOCK_SCHED, the sum of all threads' run time
 	id := ^int32(pid)<<3 | schedulerClock
 	var ts unix.Timespec
@@ -84,41 +84,41 @@ func parseStat(stat []byte) (time.Duration, error) {
 	return time.Duration(user+system) * tick, nil
 }
 
-// memory is a process's resident memory in bytes.
-type memory struct {
+// Memory is a process's resident memory in bytes.
+type Memory struct {
 	Resident int64 // everything, VmRSS
 	Anon     int64 // its own: heap, stacks
 	File     int64 // mapped files, such as the store's
 	Peak     int64 // the most that Resident has been
 }
 
-// memoryOf reads the memory of a process that still exists.
-func memoryOf(pid int) (memory, error) {
+// MemoryOf reads the memory of a process that still exists.
+func MemoryOf(pid int) (Memory, error) {
 	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
 	if err != nil {
-		return memory{}, err
+		return Memory{}, err
 	}
 	m := parseStatus(status)
 	if m.Resident == 0 {
-		return memory{}, fmt.Errorf("no VmRSS in the status of process %d", pid)
+		return Memory{}, fmt.Errorf("no VmRSS in the status of process %d", pid)
 	}
 	return m, nil
 }
 
 // parseStatus takes the memory out of /proc/PID/status, which counts in KiB.
-func parseStatus(status []byte) memory {
+func parseStatus(status []byte) Memory {
 	const kib = 1024
-	return memory{
-		Resident: numberAfter(status, "VmRSS:") * kib,
-		Anon:     numberAfter(status, "RssAnon:") * kib,
-		File:     numberAfter(status, "RssFile:") * kib,
-		Peak:     numberAfter(status, "VmHWM:") * kib,
+	return Memory{
+		Resident: NumberAfter(status, "VmRSS:") * kib,
+		Anon:     NumberAfter(status, "RssAnon:") * kib,
+		File:     NumberAfter(status, "RssFile:") * kib,
+		Peak:     NumberAfter(status, "VmHWM:") * kib,
 	}
 }
 
-// numberAfter finds the line that begins with label and returns the number
+// NumberAfter finds the line that begins with label and returns the number
 // behind it, or 0.
-func numberAfter(text []byte, label string) int64 {
+func NumberAfter(text []byte, label string) int64 {
 	for line := range bytes.Lines(text) {
 		rest, found := bytes.CutPrefix(line, []byte(label))
 		if !found {

@@ -1,4 +1,4 @@
-package main
+package harness
 
 import (
 	"os"
@@ -26,7 +26,7 @@ func TestInvalidStatIsRejected(t *testing.T) {
 
 func TestStatusIsReadInBytes(t *testing.T) {
 	status := "Name:\tkvd\nVmHWM:\t    400 kB\nVmRSS:\t    300 kB\nRssAnon:\t     200 kB\nRssFile:\t     100 kB\n"
-	want := memory{Resident: 300 << 10, Anon: 200 << 10, File: 100 << 10, Peak: 400 << 10}
+	want := Memory{Resident: 300 << 10, Anon: 200 << 10, File: 100 << 10, Peak: 400 << 10}
 	if got := parseStatus([]byte(status)); got != want {
 		t.Errorf("parsed %+v, want %+v", got, want)
 	}
@@ -34,7 +34,7 @@ func TestStatusIsReadInBytes(t *testing.T) {
 
 func TestNumberAfterAnAbsentLabelIsZero(t *testing.T) {
 	for _, text := range []string{"", "other: 5", "write_bytes:", "write_bytes: many"} {
-		if got := numberAfter([]byte(text), "write_bytes:"); got != 0 {
+		if got := NumberAfter([]byte(text), "write_bytes:"); got != 0 {
 			t.Errorf("found %d in %q", got, text)
 		}
 	}
@@ -45,7 +45,7 @@ func TestCPUClockAgreesWithStat(t *testing.T) {
 	for start := time.Now(); time.Since(start) < 50*time.Millisecond; {
 		burnt++
 	}
-	clock, err := cpuClock(os.Getpid())
+	clock, err := CPUClock(os.Getpid())
 	testkit.Must(t, err)
 	text, err := os.ReadFile("/proc/self/stat")
 	testkit.Must(t, err)
@@ -59,10 +59,10 @@ func TestCPUClockAgreesWithStat(t *testing.T) {
 
 func TestUsageOfAMissingProcessIsAnError(t *testing.T) {
 	const never = 1 << 23 // above the largest pid_max, 1 << 22
-	if u, err := usageOf(never); err == nil {
+	if u, err := UsageOf(never); err == nil {
 		t.Errorf("process %d has used %v", never, u)
 	}
-	if m, err := memoryOf(never); err == nil {
+	if m, err := MemoryOf(never); err == nil {
 		t.Errorf("process %d holds %v", never, m)
 	}
 }

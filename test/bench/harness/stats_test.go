@@ -1,4 +1,4 @@
-package main
+package harness
 
 import (
 	"math"
@@ -25,7 +25,7 @@ func TestPercentileIsTheNearestRank(t *testing.T) {
 		{hundred, 99, 99},
 		{hundred, 99.5, 100},
 	} {
-		if got := percentile(c.sorted, c.p); got != c.want {
+		if got := Percentile(c.sorted, c.p); got != c.want {
 			t.Errorf("percentile %v of %d values is %d, want %d", c.p, len(c.sorted), got, c.want)
 		}
 	}
@@ -33,29 +33,29 @@ func TestPercentileIsTheNearestRank(t *testing.T) {
 
 func TestMedianIgnoresOrderAndOneOutlier(t *testing.T) {
 	values := []float64{9000, 1, 3}
-	if got := median(values); got != 3 {
+	if got := Median(values); got != 3 {
 		t.Errorf("median is %v, want 3", got)
 	}
 	if values[0] != 9000 {
 		t.Error("median sorted the caller's values")
 	}
-	if got := median([]float64{4, 1, 2, 3}); got != 2.5 {
+	if got := Median([]float64{4, 1, 2, 3}); got != 2.5 {
 		t.Errorf("median of four is %v, want 2.5", got)
 	}
-	if got := median(nil); !math.IsNaN(got) {
+	if got := Median(nil); !math.IsNaN(got) {
 		t.Errorf("median of nothing is %v, want NaN", got)
 	}
 }
 
 func TestPairwiseComparesMatchingRounds(t *testing.T) {
-	low, high := pairwise([]float64{1, 6, 5}, []float64{2, 3})
+	low, high := Pairwise([]float64{1, 6, 5}, []float64{2, 3})
 	if low != 0.5 || high != 2 {
 		t.Errorf("ratios from %v to %v, want 0.5 to 2", low, high)
 	}
-	if low, high = pairwise(nil, []float64{1}); !math.IsNaN(low) || !math.IsNaN(high) {
+	if low, high = Pairwise(nil, []float64{1}); !math.IsNaN(low) || !math.IsNaN(high) {
 		t.Errorf("ratios of nothing are %v to %v, want NaN", low, high)
 	}
-	if low, _ = pairwise([]float64{1}, []float64{0}); !math.IsNaN(low) {
+	if low, _ = Pairwise([]float64{1}, []float64{0}); !math.IsNaN(low) {
 		t.Errorf("a ratio over zero is %v, want NaN", low)
 	}
 }

@@ -1,13 +1,13 @@
-package main
+package harness
 
 import (
 	"math"
 	"slices"
 )
 
-// percentile returns the value below or at which p percent of the sorted
+// Percentile returns the value below or at which p percent of the sorted
 // values lie (nearest rank), or 0 without values.
-func percentile(sorted []int64, p float64) int64 {
+func Percentile(sorted []int64, p float64) int64 {
 	if len(sorted) == 0 {
 		return 0
 	}
@@ -15,9 +15,9 @@ func percentile(sorted []int64, p float64) int64 {
 	return sorted[min(max(rank, 1), len(sorted))-1]
 }
 
-// median returns the middle value, the mean of the two in the middle where
+// Median returns the middle value, the mean of the two in the middle where
 // the count is even, and NaN without values.
-func median(values []float64) float64 {
+func Median(values []float64) float64 {
 	if len(values) == 0 {
 		return math.NaN()
 	}
@@ -29,9 +29,9 @@ func median(values []float64) float64 {
 	return (sorted[half-1] + sorted[half]) / 2
 }
 
-// pairwise returns the smallest and the largest ratio between values of the same round, which shows the
+// Pairwise returns the smallest and the largest ratio between values of the same round, which shows the
 // random variation of the result.
-func pairwise(over, under []float64) (low, high float64) {
+func Pairwise(over, under []float64) (low, high float64) {
 	low, high = math.NaN(), math.NaN()
 	for i := range min(len(over), len(under)) {
 		r := over[i] / under[i]

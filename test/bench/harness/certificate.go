@@ -1,4 +1,4 @@
-package main
+package harness
 
 import (
 	"crypto/ecdsa"
@@ -16,8 +16,8 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/transport"
 )
 
-// writeCertificate writes a self-signed certificate for loopback and the user, which members and clients can share.
-func writeCertificate(dir, user string) (*transport.TLSInfo, error) {
+// WriteCertificate writes a self-signed certificate for loopback and the user, which members and clients can share.
+func WriteCertificate(dir, user string) (*transport.TLSInfo, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return nil, err
@@ -46,8 +46,8 @@ func writeCertificate(dir, user string) (*transport.TLSInfo, error) {
 		os.WriteFile(files.KeyFile, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER}), 0o600))
 }
 
-// certificateFlags returns the flags of a member that uses the files for its clients and, with mTLS, for its peers.
-func certificateFlags(files *transport.TLSInfo) []string {
+// CertificateFlags returns the flags of a member that uses the files for its clients and, with mTLS, for its peers.
+func CertificateFlags(files *transport.TLSInfo) []string {
 	flags := []string{
 		"--cert-file=" + files.CertFile, "--key-file=" + files.KeyFile,
 		"--peer-cert-file=" + files.CertFile, "--peer-key-file=" + files.KeyFile,
