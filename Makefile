@@ -489,13 +489,18 @@ test-engines: system-packages ## run the examples in packaging/containers under 
 # Each server is built as its project releases it.
 bench: export BUILDFLAGS := -buildmode=pie
 bench: $(if $(BASE),bench-base) $(if $(PEERS),bench-peers) $(if $(APISERVER),test/.cache/peers/kube-apiserver test/.cache/peers/kubecache)
-bench: ## benchmark kvd against etcd; BASE=COMMIT adds an earlier kvd, PEERS=1 ZooKeeper and NATS, APISERVER=1 kube-apiserver; see test/bench
+bench: BREADTH := $(filter breadth,$(firstword $(BENCHFLAGS)))
+bench: ## benchmark kvd against etcd; BENCHFLAGS=breadth times every RPC and command, BASE=COMMIT adds an earlier kvd, PEERS=1 ZooKeeper and NATS, APISERVER=1 kube-apiserver; see test/bench
 	$(MAKE) build
-	cd test && CGO_ENABLED=0 $(GO) build -o .cache/bin/etcd-for-bench go.etcd.io/etcd/server/v3 && \
-		$(GO) run ./bench -etcd .cache/bin/etcd-for-bench $(if $(BASE),-base .cache/base/bin/kvd) -kvd ../$(BIN)/kvd \
+	cd test && CGO_ENABLED=0 $(GO) build -o .cache/bin/etcd-for-bench go.etcd.io/etcd/server/v3
+	cd test && for tool in $(if $(BREADTH),etcdctl etcdutl); do \
+		CGO_ENABLED=0 $(GO) build -o .cache/bin/$$tool-for-bench go.etcd.io/etcd/$$tool/v3 || exit 1; \
+	done
+	cd test && $(GO) run ./bench/$(BREADTH) -etcd .cache/bin/etcd-for-bench $(if $(BASE),-base .cache/base/bin/kvd) -kvd ../$(BIN)/kvd \
 		$(if $(PEERS),-zookeeper .cache/peers/zookeeper -nats .cache/peers/nats) \
 		$(if $(APISERVER),-kube-apiserver .cache/peers/kube-apiserver -kubecache .cache/peers/kubecache) \
-		-kvctl ../$(BIN)/kvctl -out .cache/results.json $(BENCHFLAGS)
+		$(if $(BREADTH),-etcdctl .cache/bin/etcdctl-for-bench -etcdutl .cache/bin/etcdutl-for-bench) \
+		-kvctl ../$(BIN)/kvctl -out .cache/$(or $(BREADTH),results).json $(if $(BREADTH),$(wordlist 2,$(words $(BENCHFLAGS)),$(BENCHFLAGS)),$(BENCHFLAGS))
 
 .PHONY: bench-peers
 bench-peers: test/.cache/peers/zookeeper test/.cache/peers/nats
