@@ -721,7 +721,7 @@ func TestImpairmentIsLoggedOnlyWhenItBeginsAndEnds(t *testing.T) {
 		states := []Condition{{}, {}, c.impaired, c.impaired, {}}
 		for step, want := range []string{"", c.begins, "", c.ends} {
 			var log testkit.Log
-			h := health{raftState: &raftState{core: &Core{}}, options: &Options{Election: time.Second}, logger: log.Logger()}
+			h := healthMonitor{raftState: &raftState{core: &Core{}}, options: &Options{Election: time.Second}, logger: log.Logger()}
 			h.logChanges(&states[step], &states[step+1])
 			if got := log.String(); (got == "") != (want == "") || !strings.Contains(got, want) {
 				t.Errorf("%s, step %d: logged %q, want %q", c.begins, step, got, want)
