@@ -138,6 +138,7 @@ func runRevoke(s *session, cmd *cobra.Command) error {
 		s.warnf("Warning: these members have not confirmed the revocation: %s. A signer with quorum keeps sending it; "+
 			"repeat this command in a minute to check.\n", strings.Join(output.Pending, ", "))
 	}
-	s.printHint("the user's password and any other certificates still work; see " + s.kvctl("user passwd") + " and " + s.kvctl("user delete"))
+	s.printHint("the user's password and any other certificates still work; see " +
+		s.kvctl("user passwd") + " and " + s.kvctl("user delete"))
 	return nil
 }

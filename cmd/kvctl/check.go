@@ -165,7 +165,8 @@ func (o *checkOptions) runPerf(s *session, all loadtest.Clients, load loadtest.W
 	}
 	lines, passed := t.Verdict(load.WritesPerSecond)
 	end := map[bool]string{true: "PASS", false: "FAIL"}[passed]
-	if err := s.printResult(perfOutput{passed, t.Rate(), t.Slowest(), t.Deviation()}, "%s\n%s", strings.Join(lines, "\n"), end); err != nil {
+	result := perfOutput{passed, t.Rate(), t.Slowest(), t.Deviation()}
+	if err := s.printResult(result, "%s\n%s", strings.Join(lines, "\n"), end); err != nil {
 		return err
 	}
 	if !passed {

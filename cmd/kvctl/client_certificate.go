@@ -284,7 +284,8 @@ func (s *session) adviseDeployment(files *adminclient.ClientFiles) {
 		s.warnf("The files were up to date, and have not changed.\n")
 	}
 	if files.Renewed {
-		s.warnf("Restart the applications that use these files. To see which certificates are in use, run %s\n", s.kvctl("cluster certificates"))
+		s.warnf("Restart the applications that use these files. To see which certificates are in use, run %s\n",
+			s.kvctl("cluster certificates"))
 	}
 }
 

@@ -166,7 +166,8 @@ func newOptionsCommand(p *program) *cobra.Command {
 				visible.Hidden = false
 				shown.AddFlag(&visible)
 			})
-			return p.write(p.textOutput(), []byte("The following options can be passed to any command:\n\n"+cli.WrapHelp(shown.FlagUsages())))
+			text := "The following options can be passed to any command:\n\n" + cli.WrapHelp(shown.FlagUsages())
+			return p.write(p.textOutput(), []byte(text))
 		}),
 	}
 }

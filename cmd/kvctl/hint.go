@@ -49,9 +49,11 @@ func errorHints() []errorHint {
 		{rpctypes.ErrNoLeader, say("the member has no leader, and an election requires a quorum; check the members with ",
 			kvctl("endpoint status --cluster"))},
 		{rpctypes.ErrUserEmpty, say("the cluster requires authentication; use --user or a client certificate")},
-		{rpctypes.ErrPermissionDenied, say("the user's roles do not permit this request; a user with the root role can grant the permission")},
+		{rpctypes.ErrPermissionDenied, say("the user's roles do not permit this request; ",
+			"a user with the root role can grant the permission")},
 		{rpctypes.ErrAuthFailed, say("check the user name and password given with --user")},
-		{rpctypes.ErrInvalidAuthToken, say("the token has expired or belongs to another cluster; log in with --user, or pass a new token to --auth-jwt-token")},
+		{rpctypes.ErrInvalidAuthToken, say("the token has expired or belongs to another cluster; ",
+			"log in with --user, or pass a new token to --auth-jwt-token")},
 		{rpctypes.ErrAuthNotEnabled, say("authentication is disabled (", kvctl("auth status"), "); omit --user, or run ",
 			kvctl("auth enable"))},
 		{rpctypes.ErrRootUserNotExist, say("create the user first: ", kvctl("user add root"))},
@@ -154,7 +156,8 @@ func (s *session) connectionRemedy(err error) remedy.Remedy {
 	case s.hasExpiredCertificate && (cause != "" || errors.Is(err, context.DeadlineExceeded)):
 		return remedy.New("replace the expired client certificate; with the built-in CA, run ", issue, " on a signer")
 	case doctor.MissingPort.In(cause), doctor.UnknownPort.In(cause):
-		return remedy.New("invalid endpoint in ", where, "; use host:port, http://host:port or https://host:port (the default port is 2379)")
+		return remedy.New("invalid endpoint in ", where,
+			"; use host:port, http://host:port or https://host:port (the default port is 2379)")
 	case strings.Contains(cause, apiclient.ErrSocketDenied.Error()):
 		return remedy.New("only root and the kvd group can open the local socket (", filepath.Join(s.member.Dir, apiclient.SocketName),
 			"); run this command with sudo, or use --endpoints and a certificate from ", issue)

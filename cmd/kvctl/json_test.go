@@ -195,7 +195,7 @@ func TestEveryCommandPrintsJSONOrNothing(t *testing.T) {
 	jsonoutput.Cover(t, jsonRows(), commands(newRootCommand(&program{}, "")))
 	testkit.Slow(t)
 	t.Parallel()
-	dir := testkit.Value(os.MkdirTemp("", "json"))(t) // The path of a socket must be short.
+	dir := testkit.Value(os.MkdirTemp("", "json"))(t) //nolint:usetesting // The path of a socket must be short.
 	t.Cleanup(func() { os.RemoveAll(dir) })
 	kvd := filepath.Join(dir, "kvd")
 	testkit.Output(t, "go", "build", "-tags=invariants", "-ldflags=-s -w", "-o", kvd, "../kvd") // with the same tags as "make unit"

@@ -161,7 +161,8 @@ func warnOfLastSigner(s *session, id uint64) {
 		return
 	}
 	if slices.ContainsFunc(v.Signers(), func(m *doctor.Member) bool { return m.GetID() != id }) {
-		s.warnf("If an untrusted party could obtain the disk of %s, rotate the CA with %s\n", escaped(v.NameOf(id)), s.kvctl("cluster rotate"))
+		s.warnf("If an untrusted party could obtain the disk of %s, rotate the CA with %s\n",
+			escaped(v.NameOf(id)), s.kvctl("cluster rotate"))
 		return
 	}
 	s.warnf("Warning: without %s, no reachable member holds the CA keys, so certificates cannot be renewed and hosts cannot join. "+

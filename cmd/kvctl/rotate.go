@@ -162,7 +162,8 @@ func rotationError(ctx context.Context, err error) error {
 		return cli.Fail(cli.ExitInterrupted, remedy.Attach(errors.New("interrupted"),
 			"the rotation continues in the background, and ", remedy.Kvctl("cluster rotate --status"), " shows its progress"))
 	case ctx.Err() != nil:
-		return cli.Fail(cli.ExitInterrupted, remedy.Attach(errors.New("interrupted"), remedy.Kvctl("cluster rotate --status"), " shows the state"))
+		return cli.Fail(cli.ExitInterrupted,
+			remedy.Attach(errors.New("interrupted"), remedy.Kvctl("cluster rotate --status"), " shows the state"))
 	}
 	return err
 }

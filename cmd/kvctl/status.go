@@ -151,6 +151,7 @@ func (s *session) explainLogin(ctx context.Context, failed *cli.Error) error {
 		return failed
 	}
 	err := fmt.Errorf("%w: logging in needs a quorum and an endpoint that can write, which a starting member cannot; to avoid the login, "+
-		"run %s on a member's host without --user and --endpoints, which uses the local socket", failed.Err, s.say(remedy.Sudo("kvctl status")))
+		"run %s on a member's host without --user and --endpoints, which uses the local socket",
+		failed.Err, s.say(remedy.Sudo("kvctl status")))
 	return &cli.Error{Code: failed.Code, Hint: failed.Hint, Err: err}
 }

@@ -69,7 +69,8 @@ func (e *examination) checkSpace(r *report) {
 		if unused > fragmentationWarning && s.GetDbSize() >= minDefragSize {
 			r.add(Warning, fmt.Sprintf("%.0f%% of %s's database file (%s) is unused space",
 				unused*100, m.Label(), humanize.Bytes(uint64(s.GetDbSize()))),
-				"run ", remedy.KvctlAt(m.Endpoint, "defrag"), ", or ", remedy.Command("kvctl defrag"), " on the member's host, to reclaim the space",
+				"run ", remedy.KvctlAt(m.Endpoint, "defrag"),
+				", or ", remedy.Command("kvctl defrag"), " on the member's host, to reclaim the space",
 				then, "etcd members serve no requests while they defragment; defragment the leader last").
 				dueTo(e.alarmCause(pb.AlarmType_NOSPACE))
 		}
@@ -129,7 +130,8 @@ func (e *examination) checkIndex(r *report, m *Member) {
 	if used/quota > quotaWarning {
 		r.add(quotaSeverity(used/quota), fmt.Sprintf("%s's index uses %s of its %s memory quota",
 			m.Label(), humanize.Bytes(uint64(used)), humanize.Bytes(uint64(quota))),
-			"the cluster rejects all writes when a voter reaches this quota", then, "Raise the member's memory limit or quota-index-bytes, "+
+			"the cluster rejects all writes when a voter reaches this quota", then,
+			"Raise the member's memory limit or quota-index-bytes, "+
 				"or delete at most a fifth of the keys at a time and compact (", compaction(), ")").
 			dueTo(e.alarmCause(pb.AlarmType_NOSPACE))
 	}
@@ -180,7 +182,8 @@ func (e *examination) checkData(r *report) {
 		switch {
 		case !ok, IsLearnerRejection(h.err): // learners do not serve HashKV
 		case h.isPeerPortClosed:
-			r.add(Note, m.Label()+"'s data was not compared, because its peer port is unreachable", "run the check again when it is reachable").
+			r.add(Note, m.Label()+"'s data was not compared, because its peer port is unreachable",
+				"run the check again when it is reachable").
 				dueTo(cause{check: "network"})
 		case h.err != nil:
 			r.add(Note, fmt.Sprintf("%s's data was not compared: %s", m.Label(), Reason(h.err)), e.adviceForError(h.err)).

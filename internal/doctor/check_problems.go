@@ -41,8 +41,8 @@ func (e *examination) relate(f *Finding, m *Member, code health.Code) {
 		f.member = 0 // That would mark the member as partitioned.
 		f.dueTo(causeOfFailedDials(m))
 	}
-	isLoading := m.GetIsLearner() && (code == health.NotReceiving || code == health.NotApplying) // its first snapshot
-	if isLoading || code == health.PeerDialsFail && m.cannotResolve() {                          // checkDNS decides how serious the latter is.
+	loadsFirstSnapshot := m.GetIsLearner() && (code == health.NotReceiving || code == health.NotApplying)
+	if loadsFirstSnapshot || code == health.PeerDialsFail && m.cannotResolve() { // checkDNS decides how serious the latter is.
 		f.Severity = Warning
 	}
 	switch {

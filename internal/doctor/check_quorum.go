@@ -28,7 +28,8 @@ func (e *examination) checkQuorum(r *report) {
 		r.add(OK, "the cluster has quorum: a request through the Raft log succeeded")
 		return
 	case e.quorumUnknown():
-		r.add(Problem, e.describeUnknownQuorum(), "run ", remedy.Command("kvctl doctor"), " on another member's host before you change anything")
+		r.add(Problem, e.describeUnknownQuorum(),
+			"run ", remedy.Command("kvctl doctor"), " on another member's host before you change anything")
 		return
 	case e.losingQuorum():
 		r.add(Problem, "writes still succeed, but quorum depends on a member that will soon stop accepting them",

@@ -141,7 +141,8 @@ func needingAttention(a Args) Rows {
 		Alert: Alert{
 			Name: "KvdConfigCheckFails", For: "5m", Severity: "warning",
 			Summary: "{{ $labels.instance }} fails its configuration check, and may not start again. Detail: {{ $labels.detail }}",
-			Expr:    `kvd_config_check_failed{job=~"kvd.*"} == 1 or on (job, instance) kvd_restart_pending{job=~"kvd.*", reason="check"} == 1`,
+			Expr: `kvd_config_check_failed{job=~"kvd.*"} == 1 ` +
+				`or on (job, instance) kvd_restart_pending{job=~"kvd.*", reason="check"} == 1`,
 		},
 	}, {
 		Code: PeerDialsFail, Severity: Critical, Effect: Degrades, Check: "network",
@@ -176,7 +177,8 @@ func needingAttention(a Args) Rows {
 	}, {
 		Code: VoterMissing, Severity: Critical, Effect: Degrades, Check: "quorum", Text: "restarts wait for " + a["awaited"],
 		Meaning: "A removed voter's replacement does not vote yet.", Alert: restartUnsafe,
-		Remedy: remedy.New("stop or replace no other member until the new one votes; on its host, ", remedy.Progress(), " shows its progress"),
+		Remedy: remedy.New("stop or replace no other member until the new one votes; on its host, ",
+			remedy.Progress(), " shows its progress"),
 	}, {
 		// This is only a warning, because the operator may have shrunk the cluster on purpose.
 		Code: RestartBlocked, Severity: Warning, Effect: Degrades, Check: "restarts", Text: "restarts wait for " + a["awaited"],
@@ -269,8 +271,9 @@ func warnings(a Args) Rows {
 			" (KVD_DATA_DIR if the command is kvd)"),
 	}, {
 		Code: LoopbackOnly, Severity: Warning, Check: "settings", Meaning: bitnami,
-		Text:   "unlike Bitnami's image, kvd listens only on loopback by default, so remote clients cannot connect",
-		Remedy: remedy.New("set ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379 and ETCD_ADVERTISE_CLIENT_URLS (with KVD_ if the command is kvd)"),
+		Text: "unlike Bitnami's image, kvd listens only on loopback by default, so remote clients cannot connect",
+		Remedy: remedy.New("set ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379 and ETCD_ADVERTISE_CLIENT_URLS ",
+			"(with KVD_ if the command is kvd)"),
 	}, {
 		Code: HashesMissing, Severity: Warning, Check: "data",
 		Text: "the members' data is not being compared after compactions, because each one begins before the previous one has finished",

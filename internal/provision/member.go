@@ -51,7 +51,8 @@ func statusAt(ctx context.Context, at string, limit time.Duration, cert func(*tl
 		return 0
 	}
 	unverified := &tls.Config{InsecureSkipVerify: true, GetClientCertificate: cert}
-	response, err := (&http.Client{Timeout: limit, Transport: &http.Transport{DisableKeepAlives: true, TLSClientConfig: unverified}}).Do(request)
+	client := &http.Client{Timeout: limit, Transport: &http.Transport{DisableKeepAlives: true, TLSClientConfig: unverified}}
+	response, err := client.Do(request)
 	if err != nil {
 		return 0
 	}

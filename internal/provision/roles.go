@@ -110,7 +110,8 @@ func (m localMember) learnerStatus(ctx context.Context) (s learnerStatus) {
 	}
 	err := m.call(ctx, func(ctx context.Context, c *clientv3.Client) error {
 		status, err := doctor.RequestStatus(ctx, c.ActiveConnection())
-		if report := doctor.ReportIn(status); status.GetLeader() != 0 {
+		if status.GetLeader() != 0 {
+			report := doctor.ReportIn(status)
 			s = learnerStatus{report.Spare, report.Problems.Has(health.Undersized)}
 		}
 		return err

@@ -74,15 +74,21 @@ func (s *setup) chooseSupervisor() {
 // manualSupervisor leaves the member to the operator.
 type manualSupervisor struct{}
 
-func (manualSupervisor) isManual() bool                                                   { return true }
-func (manualSupervisor) announce(string, ...any)                                          {}
-func (manualSupervisor) state(context.Context) string                                     { return "" }
-func (manualSupervisor) needsReplacement(context.Context) bool                            { return false }
-func (manualSupervisor) start(context.Context, time.Duration, func() (bool, error)) error { return nil }
-func (manualSupervisor) stop(context.Context) error                                       { return nil }
-func (manualSupervisor) disable(context.Context) error                                    { return nil }
-func (manualSupervisor) closeIdleSockets(context.Context, localMember) error              { return nil }
-func (manualSupervisor) allowBackupDirs(context.Context, []string) (bool, error)          { return false, nil }
+func (manualSupervisor) isManual() bool                                      { return true }
+func (manualSupervisor) announce(string, ...any)                             {}
+func (manualSupervisor) state(context.Context) string                        { return "" }
+func (manualSupervisor) needsReplacement(context.Context) bool               { return false }
+func (manualSupervisor) stop(context.Context) error                          { return nil }
+func (manualSupervisor) disable(context.Context) error                       { return nil }
+func (manualSupervisor) closeIdleSockets(context.Context, localMember) error { return nil }
+
+func (manualSupervisor) allowBackupDirs(context.Context, []string) (bool, error) {
+	return false, nil
+}
+
+func (manualSupervisor) start(context.Context, time.Duration, func() (bool, error)) error {
+	return nil
+}
 
 func (manualSupervisor) startSteps(_ context.Context, s setup) (remaining steps) {
 	remaining.add(s.config.stale || !s.isServing(), "ask you to start the member")

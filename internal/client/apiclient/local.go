@@ -189,7 +189,8 @@ func (c *Connector) CheckLocalCluster() error {
 func (c *Connector) viaSocket() *Connector {
 	other := *c
 	other.Spec = &clientv3.ConfigSpec{
-		Endpoints: []string{"unix://" + c.Socket()}, DialTimeout: c.Spec.DialTimeout, Secure: &clientv3.SecureConfig{InsecureTransport: true},
+		Endpoints: []string{"unix://" + c.Socket()}, DialTimeout: c.Spec.DialTimeout,
+		Secure: &clientv3.SecureConfig{InsecureTransport: true},
 	}
 	return &other
 }

@@ -110,7 +110,8 @@ func (sh Shell) render(p Part) string {
 	switch p.kind {
 	case kvctl:
 		if p.endpoint != "" {
-			return strings.Join(slices.Concat([]string{"kvctl"}, sh.CredentialFlags, []string{p.text, "--endpoints=" + shell.Quote(p.endpoint)}), " ")
+			words := slices.Concat([]string{"kvctl"}, sh.CredentialFlags, []string{p.text, "--endpoints=" + shell.Quote(p.endpoint)})
+			return strings.Join(words, " ")
 		}
 		return strings.Join(slices.Concat(sh.Variables, []string{"kvctl"}, sh.ClusterFlags, sh.CredentialFlags, []string{p.text}), " ")
 	case option:

@@ -46,6 +46,8 @@ var keptTexts = []string{
 	"without its data this member founds no other one",
 	// These are commands.
 	"cluster invitations", "make neighbours",
+	// This is a field in a JSON schema.
+	"proven?: time",
 }
 
 // userDocuments are the files and directories, beside Go sources, whose text users read.
