@@ -51,9 +51,11 @@ func randomRequest(rng *rand.Rand) *Request {
 
 // describeEvents returns what a watcher of all keys with prev_kv gets.
 func describeEvents(t testing.TB, v *mvcc.View, events []*mvcc.Event) (lines []string) {
+	values := v.PreviousReader()
+	defer values.Close()
 	for _, many := range events {
 		for e := range many.Within(mvcc.AllKeys()) {
-			previous, _, err := v.Previous(e)
+			previous, _, err := values.Previous(e)
 			testkit.Must(t, err)
 			lines = append(lines, fmt.Sprintf("%v %q", e.Revision(), e.Append(nil, previous)))
 		}

@@ -82,9 +82,20 @@ func (e *Event) kvSize() int {
 	return encodedSize(len(e.key), 0, e.revision.Main, 0, 0, 0)
 }
 
+// PreviousReader reads the values that events have replaced. It opens the store at most once for many
+// events, and must be closed before its caller waits for anything. It may be used again after Close.
+type PreviousReader struct{ values valueReader }
+
+// PreviousReader returns a reader for events up to the view's revision.
+func (v *View) PreviousReader() PreviousReader { return PreviousReader{valueReader{view: v}} }
+
+// Close releases the store.
+func (p *PreviousReader) Close() { p.values.close() }
+
 // Previous returns the serialized KeyValue that the key had before the event's revision.
 // It returns false if the key did not exist, or if that revision was compacted.
-func (v *View) Previous(e *Event) (kv []byte, ok bool, err error) {
+func (p *PreviousReader) Previous(e *Event) (kv []byte, ok bool, err error) {
+	v := p.values.view
 	if e.Created() || e.revision.Main-1 < v.compacted {
 		return nil, false, nil
 	}
@@ -98,9 +109,7 @@ func (v *View) Previous(e *Event) (kv []byte, ok bool, err error) {
 	if r == nil || r.tombstone {
 		return nil, false, nil
 	}
-	s := valueReader{view: v}
-	defer s.close()
-	kv, err = s.kv(r)
+	kv, err = p.values.kv(r)
 	if err == ErrViewTooOld { //nolint:errorlint // kv does not wrap it
 		return nil, false, nil
 	}

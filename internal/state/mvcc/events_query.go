@@ -1,8 +1,8 @@
 package mvcc
 
 import (
-	"bytes"
 	"fmt"
+	"slices"
 
 	"kvd/internal/base/threshold"
 	"kvd/internal/base/wire"
@@ -29,6 +29,8 @@ type EventQuery struct {
 	// left out entirely, so the query may make no progress, unless FinishRevision is set.
 	Skips          int
 	FinishRevision bool
+
+	Buffer *EventBuffer // if not nil, holds the result, which is then valid only until Buffer.Reset
 }
 
 const (
@@ -62,6 +64,9 @@ func (v *View) Events(q EventQuery) (EventResult, error) {
 	}
 	if v.tooOldFor(q.From.Main) {
 		return EventResult{}, ErrViewTooOld
+	}
+	if q.Buffer == nil {
+		q.Buffer = &EventBuffer{}
 	}
 	keys := 1
 	if !q.Span.Single() {
@@ -106,11 +111,11 @@ type eventCollector struct {
 	rowKey []byte            // reused by rowOf
 
 	result       EventResult
-	current      []*Event // events of the revision being read
-	currentBytes int      // memory used by current
-	kvBytes      int      // counts toward query.Bytes
-	skips        int      // counts toward query.Skips
-	full         bool     // a limit has been reached
+	current      int  // number of events of the revision being read, which are the last in query.Buffer
+	currentBytes int  // memory used by those events
+	kvBytes      int  // counts toward query.Bytes
+	skips        int  // counts toward query.Skips
+	full         bool // a limit has been reached
 }
 
 // scan examines every change, first on disk and then in memory.
@@ -167,19 +172,26 @@ func (c *eventCollector) scanRows() (err error) {
 
 // addRow adds the event of a row, or skips the row if the query does not select it.
 func (c *eventCollector) addRow(rev Revision, tombstone bool, value []byte) error {
-	key, err := keyOfRow(rev, value)
-	if err != nil {
-		return err
+	isSelected := !c.filters(tombstone)
+	if isSelected {
+		key, err := keyOfRow(rev, value)
+		if err != nil {
+			return err
+		}
+		isSelected = c.query.Span.Contains(key) && c.matches(stringOf(key))
 	}
-	if c.filters(tombstone) || !c.query.Span.Contains(key) || !c.matches(stringOf(key)) {
+	if !isSelected {
 		c.skip(1 + len(value)/skipBytes)
 		return nil
 	}
+	value = c.query.Buffer.copyRow(value)
 	kv, err := Parse(value)
 	if err != nil {
 		return fmt.Errorf("row %v: %w", rev, err)
 	}
-	c.add(&Event{key: string(key), revision: rev, create: kv.Create, tombstone: tombstone, rowValue: bytes.Clone(value)})
+	e := c.query.Buffer.newEvent()
+	*e = Event{key: stringOf(kv.Key), revision: rev, create: kv.Create, tombstone: tombstone, rowValue: value}
+	c.add(e)
 	return nil
 }
 
@@ -248,9 +260,11 @@ func (c *eventCollector) add(e *Event) {
 		c.full = true
 		return
 	}
-	c.current = append(c.current, e)
-	c.currentBytes += e.kvSize() + eventOverhead
-	c.kvBytes += e.kvSize()
+	c.query.Buffer.selected = append(c.query.Buffer.selected, e)
+	c.current++
+	size := e.kvSize()
+	c.currentBytes += size + eventOverhead
+	c.kvBytes += size
 	c.skips -= skipsPerEvent
 }
 
@@ -272,10 +286,11 @@ func (c *eventCollector) endRevision(rev int64) {
 		return
 	}
 	r := &c.result
-	if len(c.current) > 0 {
-		r.Groups = append(r.Groups, &RevisionEvents{Revision: rev, Events: c.current})
+	if c.current > 0 {
+		selected := c.query.Buffer.selected
+		r.Groups = append(r.Groups, &RevisionEvents{Revision: rev, Events: slices.Clip(selected[len(selected)-c.current:])})
 		r.Cost += c.currentBytes
-		c.current = nil
+		c.current = 0
 		c.currentBytes = 0
 	}
 	r.Next = Revision{Main: rev + 1}

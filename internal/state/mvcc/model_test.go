@@ -341,9 +341,13 @@ func (p *modelTest) compare(v *mvcc.View) {
 func (p *modelTest) compareEvents(v *mvcc.View, span mvcc.Span, from int64) {
 	p.t.Helper()
 	var got, want []string
+	var buffer mvcc.EventBuffer
+	values := v.PreviousReader()
+	defer values.Close()
 	for next := (mvcc.Revision{Main: from}); next.Main <= v.Revision(); {
+		buffer.Reset()
 		result, err := v.Events(mvcc.EventQuery{
-			Span: span, From: next,
+			Span: span, From: next, Buffer: &buffer,
 			Match: []func(string) bool{nil, func(string) bool { return true }}[next.Main/4%2], // the index or a scan
 			Skips: int(next.Main % 3), FinishRevision: true,
 			Revisions: 1 + p.rand.IntN(5), Bytes: 1 + p.rand.IntN(200), RevisionBytes: 100 * int(next.Main%4),
@@ -361,7 +365,7 @@ func (p *modelTest) compareEvents(v *mvcc.View, span mvcc.Span, from int64) {
 				if p.model.removed(e.Revision()) {
 					continue // It may or may not exist until it is swept.
 				}
-				previous, _, err := v.Previous(e)
+				previous, _, err := values.Previous(e)
 				testkit.Must(p.t, err)
 				got = append(got, fmt.Sprintf("%v %x %x", e.Revision(), e.KV(), previous))
 			}

@@ -118,9 +118,11 @@ func queryResults(v *View, seed uint64, keys int) (all []any, err error) {
 		Revisions: 2, Bytes: 1 << 20,
 	})
 	groups := result.Groups
+	values := v.PreviousReader()
+	defer values.Close()
 	for _, g := range groups {
 		for _, e := range g.Events {
-			previous, _, parseErr := v.Previous(e)
+			previous, _, parseErr := values.Previous(e)
 			all, err = append(all, e.Append(nil, previous)), errors.Join(err, parseErr)
 		}
 	}

@@ -168,7 +168,8 @@ func (h *Hub) queueLocked(w *Watcher, isSparse bool) {
 	h.moreUnsynced.Signal()
 }
 
-// historyQuery returns the query for as much history as fits into one message.
+// historyQuery returns the query for as much history as fits into one message. The caller must pass
+// its buffer to recycle once it has encoded the events.
 func (h *Hub) historyQuery(span mvcc.Span, from int64) mvcc.EventQuery {
 	bytes := h.budget.historyBytes(&h.options)
 	return mvcc.EventQuery{
@@ -177,7 +178,13 @@ func (h *Hub) historyQuery(span mvcc.Span, from int64) mvcc.EventQuery {
 		Revisions:     min(h.options.MessageRevisions, 1+bytes/messageOverhead), // Each may need its own message.
 		Bytes:         bytes,
 		RevisionBytes: h.budget.encoderLimit(&h.options),
+		Buffer:        h.buffers.Get().(*mvcc.EventBuffer),
 	}
+}
+
+func (h *Hub) recycle(b *mvcc.EventBuffer) {
+	b.Reset()
+	h.buffers.Put(b)
 }
 
 // readHistory reads the next part of the history for w. For skips, see mvcc.EventQuery.
@@ -186,6 +193,7 @@ func (h *Hub) readHistory(view *mvcc.View, w *Watcher, skips int) history {
 		return history{next: w.next}
 	}
 	q := h.historyQuery(w.spec.Span, w.next)
+	defer h.recycle(q.Buffer)
 	q.NoPuts = w.spec.NoPuts
 	q.NoDeletes = w.spec.NoDeletes
 	q.Skips = skips
@@ -196,10 +204,7 @@ func (h *Hub) readHistory(view *mvcc.View, w *Watcher, skips int) history {
 	}
 	read := history{next: result.Next.Main, cost: result.Cost, sparse: result.Sparse}
 	revisions := wholeRevisions(result)
-	enc := encoder{view: view, logger: h.logger, remaining: q.RevisionBytes}
-	for _, r := range revisions {
-		enc.events = append(enc.events, r.Events...)
-	}
+	enc := encoder{values: view.PreviousReader(), events: eventsOf(revisions), logger: h.logger, remaining: q.RevisionBytes}
 	all := enc.allEvents()
 	n := enc.fitting(all, w.spec.PrevKV, q.Bytes)
 	if n < len(all) {
@@ -224,6 +229,19 @@ func wholeRevisions(r mvcc.EventResult) []*mvcc.RevisionEvents {
 		return r.Groups[:len(r.Groups)-1]
 	}
 	return r.Groups
+}
+
+// eventsOf returns the events of all revisions, in order.
+func eventsOf(revisions []*mvcc.RevisionEvents) []*mvcc.Event {
+	count := 0
+	for _, r := range revisions {
+		count += len(r.Events)
+	}
+	events := make([]*mvcc.Event, 0, count)
+	for _, r := range revisions {
+		events = append(events, r.Events...)
+	}
+	return events
 }
 
 func largeBatch(w *Watcher, rev int64) batch {

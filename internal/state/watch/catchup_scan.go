@@ -42,6 +42,9 @@ type sharedScan struct {
 	index  groupIndex // the groups that still have watchers, which are sorted by Watcher.next
 	groups []*group
 	next   int64 // first revision that has not been scanned
+	newest int64 // revision of the current step's view
+	// noPuts and noDeletes are the filters that all groups have, so those rows need not be read.
+	noPuts, noDeletes bool
 	// until is the newest revision at the start. The scan ends after it, so that continuing writes
 	// cannot postpone the next scan forever.
 	until int64
@@ -84,7 +87,11 @@ func (h *Hub) newSharedScan(watchers []*Watcher) *sharedScan {
 	slices.SortFunc(watchers, func(a, b *Watcher) int { return cmp.Compare(a.next, b.next) })
 	s := &sharedScan{hub: h, began: time.Now(), index: newGroupIndex(), next: watchers[0].next, until: h.source().Revision()}
 	s.full = map[*Sink][]*Watcher{}
+	s.noPuts = true
+	s.noDeletes = true
 	for _, w := range watchers {
+		s.noPuts = s.noPuts && w.spec.NoPuts
+		s.noDeletes = s.noDeletes && w.spec.NoDeletes
 		g := s.index.group(&w.spec)
 		if len(g.watchers) == 0 {
 			s.groups = append(s.groups, g)
@@ -146,6 +153,9 @@ func (s *sharedScan) setWatchers(g *group, watchers []*Watcher) {
 func (s *sharedScan) step(view *mvcc.View) bool {
 	h := s.hub
 	q := h.historyQuery(mvcc.AllKeys(), s.next)
+	defer h.recycle(q.Buffer)
+	q.NoPuts = s.noPuts
+	q.NoDeletes = s.noDeletes
 	q.Match = s.index.contains
 	q.Skips = scanStepSkips
 	q.FinishRevision = true
@@ -158,7 +168,8 @@ func (s *sharedScan) step(view *mvcc.View) bool {
 		return true
 	}
 	s.next = result.Next.Main
-	enc := encoder{view: view, logger: h.logger, remaining: min(q.RevisionBytes, scanStepMessages*q.Bytes)}
+	s.newest = view.Revision()
+	enc := encoder{values: view.PreviousReader(), logger: h.logger, remaining: min(q.RevisionBytes, scanStepMessages*q.Bytes)}
 	for _, g := range s.match(&enc, wholeRevisions(result)) {
 		s.deliver(g, &enc, q.Bytes)
 		g.matched = g.matched[:0]
@@ -295,7 +306,7 @@ func (s *sharedScan) deliverMessage(g *group, enc *encoder, matched []int32, nex
 			s.full[w.sink] = append(left, w)
 			continue
 		}
-		if merge := w.mayMerge(enc.view.Revision()); len(wanted) != events || merge != merged {
+		if merge := w.mayMerge(s.newest); len(wanted) != events || merge != merged {
 			batches = enc.historyBatches(wanted, g.prevKV, merge, next)
 			events = len(wanted)
 			merged = merge

@@ -84,6 +84,30 @@ func TestCatchUpDoesNotReadTheHistoryOncePerWatcher(t *testing.T) {
 	}
 }
 
+func TestSharedScanAppliesOnlyTheFiltersThatAllWatchersHave(t *testing.T) {
+	for _, other := range []Spec{{NoPuts: true}, {NoDeletes: true}, {}} {
+		k, since := withHistory(t, 1000)
+		k.put("a", "x")
+		k.remove("a")
+		k.churn(6000)
+		k.distribute()
+		other.Span = prefix("a")
+		other.From = since
+		watchers := []*Watcher{k.watch(k.hub.NewSink(), Spec{Span: prefix("a"), From: since, NoPuts: true}), k.watch(k.hub.NewSink(), other)}
+		k.expectSyncedWithin(2, watchers[1])
+		for _, w := range watchers {
+			k.expect(w.sink, Created, w)
+			want := 2
+			if w.spec.NoPuts || w.spec.NoDeletes {
+				want = 1
+			}
+			if m := k.expect(w.sink, Events, w); m.Count != want {
+				t.Errorf("the watcher of %+v got %d events, want %d", w.spec, m.Count, want)
+			}
+		}
+	}
+}
+
 // takeAllTurns does the work of the catch-up workers until there is none. It needs synctest.
 func (k *keyspace) takeAllTurns() {
 	for {

@@ -2,6 +2,7 @@ package watch
 
 import (
 	"log/slog"
+	"slices"
 
 	"kvd/internal/base/wire"
 	"kvd/internal/state/mvcc"
@@ -31,17 +32,35 @@ func (b *batch) cost() int {
 	return len(b.bytes) + messageOverhead
 }
 
-// encoder caches two encodings of each event: one with the previous key-value pair and one without.
+// encoder builds batches in two passes. The method fitting measures events, and batch then writes them
+// directly into one allocation. Each event counts toward the limit once with its previous key-value
+// pair and once without, however many batches contain it.
 type encoder struct {
-	view        *mvcc.View
-	events      []*mvcc.Event
-	logger      *slog.Logger
-	remaining   int      // bytes that may still be encoded
-	withoutPrev [][]byte // encoded events by index; nil until needed
-	withPrev    [][]byte // like withoutPrev, but with prev_kv
+	values    mvcc.PreviousReader // open only during fitting
+	events    []*mvcc.Event
+	logger    *slog.Logger
+	remaining int // bytes that may still be encoded
+
+	withoutPrev, withPrev encoding
 
 	span mvcc.Span             // key range of the group that is being encoded
 	bulk map[int32]encodedBulk // that group's bulk deletions, by index
+}
+
+// encoding holds what is known about the events in one of their two forms. Each slice has an element for
+// each event, or is nil until it is needed.
+type encoding struct {
+	sizes    []int    // 0 if not measured yet
+	previous [][]byte // the values that were measured; a later read could miss them because of a compaction
+	alone    [][]byte // the bytes of batches that have only this event
+}
+
+// element returns the element for event i in a slice of an encoding, which it allocates if necessary.
+func element[T any](enc *encoder, s *[]T, i int32) *T {
+	if *s == nil {
+		*s = make([]T, len(enc.events))
+	}
+	return &(*s)[i]
 }
 
 // encodedBulk holds the events of a bulk deletion that are in one group's key range.
@@ -50,24 +69,57 @@ type encodedBulk struct {
 	count int
 }
 
-// event returns the encoding of event i, or nil if it would exceed the encoder's limit.
-func (enc *encoder) event(i int32, previous bool) []byte {
+// encodingOf returns the form of event e for a group that does or does not want previous values.
+func (enc *encoder) encodingOf(e *mvcc.Event, previous bool) *encoding {
+	if previous && !e.Created() {
+		return &enc.withPrev
+	}
+	return &enc.withoutPrev
+}
+
+// size returns the encoded size of event i, or 0 if it would exceed the encoder's limit.
+func (enc *encoder) size(i int32, previous bool) int {
 	e := enc.events[i]
 	if e.Len() > 1 {
-		return enc.bulkEvents(i, previous)
+		return len(enc.bulkEvents(i, previous))
 	}
-	previous = previous && !e.Created()
-	cache := &enc.withoutPrev
-	if previous {
-		cache = &enc.withPrev
+	form := enc.encodingOf(e, previous)
+	size := element(enc, &form.sizes, i)
+	if *size == 0 {
+		var before []byte
+		*size, before = enc.measure(e, form == &enc.withPrev)
+		if before != nil {
+			*element(enc, &form.previous, i) = before
+		}
 	}
-	if *cache == nil {
-		*cache = make([][]byte, len(enc.events))
+	return *size
+}
+
+// append appends event i, which must have been measured, to b.
+func (enc *encoder) append(b []byte, i int32, previous bool) []byte {
+	e := enc.events[i]
+	if e.Len() > 1 {
+		return append(b, enc.bulk[i].bytes...)
 	}
-	if (*cache)[i] == nil {
-		(*cache)[i] = enc.append(nil, e, previous)
+	var before []byte
+	if form := enc.encodingOf(e, previous); form.previous != nil {
+		before = form.previous[i]
 	}
-	return (*cache)[i]
+	return appendEvent(b, e, before)
+}
+
+// alone returns the shared encoding of event i, which must have been measured.
+func (enc *encoder) alone(i int32, previous bool) []byte {
+	e := enc.events[i]
+	if e.Len() > 1 {
+		return enc.bulk[i].bytes
+	}
+	form := enc.encodingOf(e, previous)
+	b := element(enc, &form.alone, i)
+	if *b == nil {
+		*b = enc.append(make([]byte, 0, form.sizes[i]), i, previous)
+	}
+	return *b
 }
 
 // bulkEvents returns the encoded events for the keys of bulk deletion i that are in enc.span.
@@ -77,11 +129,12 @@ func (enc *encoder) bulkEvents(i int32, previous bool) []byte {
 		return b.bytes
 	}
 	for e := range enc.events[i].Within(enc.span) {
-		b.bytes = enc.append(b.bytes, e, previous)
-		b.count++
-		if b.bytes == nil {
+		size, before := enc.measure(e, previous)
+		if size == 0 {
 			return nil
 		}
+		b.bytes = appendEvent(slices.Grow(b.bytes, size), e, before)
+		b.count++
 	}
 	if enc.bulk == nil {
 		enc.bulk = map[int32]encodedBulk{}
@@ -90,26 +143,22 @@ func (enc *encoder) bulkEvents(i int32, previous bool) []byte {
 	return b.bytes
 }
 
-// append appends an encoded event to b. It returns nil if the event exceeds the encoder's limit.
-// All later calls then return nil without checking whether their event would fit, because measuring
-// an event costs as much as encoding it.
-func (enc *encoder) append(b []byte, e *mvcc.Event, previous bool) []byte {
+// measure charges an event to the encoder's limit, and returns its encoded size and its previous value.
+// The size is 0 if the event exceeds the limit. All later calls then return 0 without checking whether
+// their event would fit, because that may have to read a value.
+func (enc *encoder) measure(e *mvcc.Event, previous bool) (size int, before []byte) {
 	if enc.remaining <= 0 {
-		return nil
+		return 0, nil
 	}
-	var before []byte
 	if previous {
-		before = prevKV(enc.view, e, enc.logger)
+		before = prevKV(&enc.values, e, enc.logger)
 	}
-	size := wire.SizeBytes(eventsField, e.Size(before))
+	size = wire.SizeBytes(eventsField, e.Size(before))
 	enc.remaining -= size
 	if enc.remaining < 0 {
-		return nil
+		return 0, nil
 	}
-	if b == nil {
-		b = make([]byte, 0, size)
-	}
-	return appendEvent(b, e, before)
+	return size, before
 }
 
 func appendEvent(b []byte, e *mvcc.Event, previous []byte) []byte {
@@ -118,8 +167,8 @@ func appendEvent(b []byte, e *mvcc.Event, previous []byte) []byte {
 
 // prevKV returns the encoded key-value pair as it was before the event. As in etcd, it returns nil
 // if that pair has been compacted.
-func prevKV(view *mvcc.View, e *mvcc.Event, log *slog.Logger) []byte {
-	before, ok, err := view.Previous(e)
+func prevKV(values *mvcc.PreviousReader, e *mvcc.Event, log *slog.Logger) []byte {
+	before, ok, err := values.Previous(e)
 	if err != nil {
 		log.Error("sending a watch event without prev_kv because the previous value cannot be read",
 			"revision", e.Revision().String(), "error", err)
@@ -135,14 +184,15 @@ func prevKV(view *mvcc.View, e *mvcc.Event, log *slog.Logger) []byte {
 // fitting returns 0. Previous values count toward the size, because some clients reject messages
 // larger than 4 MiB.
 func (enc *encoder) fitting(matched []int32, previous bool, maxBytes int) int {
+	defer enc.values.Close()
 	bytes, whole := 0, 0
 	for at, i := range matched {
 		if at > 0 && enc.revision(i) != enc.revision(matched[at-1]) {
 			whole = at
 		}
-		encoded := enc.event(i, previous)
-		bytes += len(encoded)
-		if encoded == nil || bytes > maxBytes && whole > 0 {
+		size := enc.size(i, previous)
+		bytes += size
+		if size == 0 || bytes > maxBytes && whole > 0 {
 			return whole
 		}
 	}
@@ -155,16 +205,16 @@ func (enc *encoder) batch(matched []int32, previous bool) batch {
 	b := batch{revision: enc.revision(matched[len(matched)-1])}
 	size := 0
 	for _, i := range matched {
-		size += len(enc.event(i, previous))
+		size += enc.size(i, previous)
 		b.count += max(enc.bulk[i].count, 1)
 	}
 	if len(matched) == 1 {
-		b.bytes = enc.event(matched[0], previous)
+		b.bytes = enc.alone(matched[0], previous)
 		return b
 	}
 	b.bytes = make([]byte, 0, size)
 	for _, i := range matched {
-		b.bytes = append(b.bytes, enc.event(i, previous)...)
+		b.bytes = enc.append(b.bytes, i, previous)
 	}
 	return b
 }

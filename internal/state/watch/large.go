@@ -101,13 +101,15 @@ func (l *Large) step(view *mvcc.View, from mvcc.Revision, visit func(*mvcc.Event
 	if len(result.Groups) == 0 || result.Groups[0].Revision != from.Main {
 		return next, false, mvcc.ErrCompacted // only a compaction removes events
 	}
+	values := view.PreviousReader()
+	defer values.Close()
 	for _, e := range result.Groups[0].Events {
 		if !spec.wants(e) {
 			continue
 		}
 		var previous []byte
 		if spec.PrevKV {
-			previous = prevKV(view, e, log)
+			previous = prevKV(&values, e, log)
 		}
 		if !visit(e, previous) {
 			return next, false, nil

@@ -141,6 +141,7 @@ type Hub struct {
 	unsyncedCount atomic.Int64 // number of unsynced watchers, including blocked ones
 	unsyncedAges  unsyncedAges
 	budget        sinkBudget
+	buffers       sync.Pool // of *mvcc.EventBuffer, for reading history
 	inbox         inbox
 	sending       sendingSinks
 	matchedGroups []*group // reused by distributeRevision
@@ -156,6 +157,7 @@ func New(o Options, source func() *mvcc.View, log *slog.Logger, registry prometh
 	h.eager = eager.NewNotifier(&h.mu)
 	h.budget.total = int64(h.options.TotalBytes)
 	h.budget.overdrawn = map[any]struct{}{}
+	h.buffers.New = func() any { return &mvcc.EventBuffer{} }
 	h.groups = newGroupIndex()
 	h.inbox.wake = make(chan struct{}, 1)
 	h.sending.done = make(chan struct{}, 1)
@@ -277,7 +279,7 @@ func (h *Hub) distributeRevision(view *mvcc.View, events []*mvcc.Event) {
 	if rev <= h.distributed { // unsyncAll has already left these events to the catch-up workers.
 		return
 	}
-	enc := encoder{view: view, events: events, logger: h.logger, remaining: h.budget.encoderLimit(&h.options)}
+	enc := encoder{values: view.PreviousReader(), events: events, logger: h.logger, remaining: h.budget.encoderLimit(&h.options)}
 	for i, e := range events {
 		h.unwokenBytes += e.Size(nil)
 		match := func(g *group) {
