@@ -1,6 +1,8 @@
 package api
 
 import (
+	"cmp"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -227,7 +229,7 @@ type callCounters struct {
 	created *timestamppb.Timestamp
 	mu      sync.Mutex        // guards the following fields
 	fresh   []*methodCounters // methods whose series have not been created yet
-	series  []prometheus.Metric
+	series  []*callSeries
 }
 
 func newCallCounters() *callCounters {
@@ -266,9 +268,13 @@ func (c *callCounters) Collect(to chan<- prometheus.Metric) {
 	}
 }
 
-func (c *callCounters) all() []prometheus.Metric {
+func (c *callCounters) all() []*callSeries {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	if len(c.fresh) == 0 {
+		return c.series
+	}
+	c.series = slices.Clone(c.series) // another scrape may be reading it
 	for _, m := range c.fresh {
 		add := func(desc *prometheus.Desc, value *atomic.Uint64, more ...string) {
 			labels := prometheus.MakeLabelPairs(desc, append([]string{m.kind, m.service, m.name}, more...))
@@ -282,6 +288,10 @@ func (c *callCounters) all() []prometheus.Metric {
 		}
 	}
 	c.fresh = nil
+	// The registry sorts the series at every scrape, which is quick if they are already in order.
+	slices.SortFunc(c.series, func(a, b *callSeries) int {
+		return slices.CompareFunc(a.labels, b.labels, func(a, b *dto.LabelPair) int { return cmp.Compare(a.GetValue(), b.GetValue()) })
+	})
 	return c.series
 }
 
