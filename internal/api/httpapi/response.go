@@ -4,80 +4,75 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
-	"errors"
+	"io"
 	"net/http"
-	"slices"
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/mvccpb"
+	"google.golang.org/genproto/googleapis/api/httpbody"
 	spb "google.golang.org/genproto/googleapis/rpc/status"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/mem"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/emptypb"
 
-	"kvd/internal/base/wire"
 	"kvd/internal/transport/rpc"
 )
 
-// fieldKVs is the number of the field kvs in a RangeResponse.
-const fieldKVs = 2
-
-// response receives the response to a unary RPC. A range response stays encoded, so that a large one
-// can be converted piece by piece, and never exists as a decoded message or as text.
-type response struct {
-	decoded proto.Message
-	encoded *rpc.Message // if not nil, it receives the response instead of decoded
+// invoke makes a unary call and stores the encoded response in out.
+func (h *jsonHandler) invoke(
+	ctx context.Context, w http.ResponseWriter, to route, in proto.Message, out *rpc.Message, opts ...grpc.CallOption,
+) error {
+	if _, socket := w.(*frameWriter); !socket {
+		return h.services.Invoke(ctx, to.method, in, out, opts...)
+	}
+	// A WebSocket message is buffered as a whole. The services reserve memory for that only if the caller decodes the
+	// response (see rpc.Sent). An Empty keeps all fields encoded, as unknown fields.
+	var whole emptypb.Empty
+	err := h.services.Invoke(ctx, to.method, in, &whole, opts...)
+	out.Data = mem.BufferSlice{mem.SliceBuffer(whole.ProtoReflect().GetUnknown())}
+	return err
 }
 
-func newResponse(w http.ResponseWriter, to route) response {
-	out := response{decoded: to.out.New().Interface()}
-	_, socket := w.(*frameWriter) // A WebSocket message is buffered as a whole.
-	if to.method == rpc.Range && !socket {
-		out.encoded = &rpc.Message{}
+// forward writes the response to a unary RPC as JSON. It converts a large one piece by piece, so that the whole text is
+// never in memory, except for a WebSocket.
+func (h *jsonHandler) forward(ctx context.Context, w http.ResponseWriter, r *http.Request, to route, out *rpc.Message) {
+	buffer := out.Data.MaterializeToBuffer(mem.DefaultBufferPool())
+	defer buffer.Free()
+	data := buffer.ReadOnlyData()
+	body := &lazyBody{to: w, begin: func() {
+		runtime.ForwardResponseMessage(ctx, h.mux, headersOnly{h.marshal}, w, r, &emptypb.Empty{})
+	}}
+	var t transcoder
+	size := textBytes(len(data))
+	if _, socket := w.(*frameWriter); !socket {
+		body.to = &stallWriter{ResponseWriter: w, handler: h, address: r.RemoteAddr, held: len(data)}
+		t.to = body
+		size = min(size, textBytes(pieceBytes))
 	}
-	return out
-}
-
-// target returns the argument for Invoke.
-func (r response) target() any {
-	if r.encoded != nil {
-		return r.encoded
-	}
-	return r.decoded
-}
-
-func (r response) size() int {
-	if r.encoded != nil {
-		return r.encoded.Data.Len()
-	}
-	return proto.Size(r.decoded)
-}
-
-func (r response) free() {
-	if r.encoded != nil {
-		r.encoded.Free()
+	t.text = make([]byte, 0, size)
+	// After a later failure, the text is incomplete, so no client can take it for a response.
+	if err := t.message(to.out, data); err == nil {
+		body.Write(t.text) //nolint:errcheck // the client has disconnected
+	} else if !body.hasBegun {
+		runtime.HTTPError(ctx, h.mux, h.marshal, w, r, malformedResponse(err))
 	}
 }
 
-// forward writes a response as JSON.
-func (h *jsonHandler) forward(ctx context.Context, w http.ResponseWriter, r *http.Request, out response) {
-	if out.encoded != nil {
-		buffer := out.encoded.Data.MaterializeToBuffer(mem.DefaultBufferPool())
-		defer buffer.Free()
-		data := buffer.ReadOnlyData()
-		if len(data) > pieceBytes {
-			runtime.ForwardResponseMessage(ctx, h.mux, headersOnly{h.marshal}, w, r, out.decoded)
-			// After a failure, the text is incomplete, so no client can take it for a response.
-			_ = h.writeRange(&stallWriter{ResponseWriter: w, handler: h, address: r.RemoteAddr, held: len(data)}, data)
-			return
-		}
-		if err := proto.Unmarshal(data, out.decoded); err != nil {
-			runtime.HTTPError(ctx, h.mux, h.marshal, w, r, err)
-			return
-		}
+// lazyBody calls begin before the first write.
+type lazyBody struct {
+	to       io.Writer
+	begin    func()
+	hasBegun bool
+}
+
+func (b *lazyBody) Write(text []byte) (int, error) {
+	if !b.hasBegun {
+		b.hasBegun = true
+		b.begin()
 	}
-	runtime.ForwardResponseMessage(ctx, h.mux, h.marshal, h.newStallWriter(w, r, false), r, out.decoded)
+	return b.to.Write(text)
 }
 
 // headersOnly makes the gateway write the headers of a response, and leave the body to the caller.
@@ -86,61 +81,23 @@ type headersOnly struct{ *marshaler }
 // Marshal implements runtime.Marshaler.
 func (headersOnly) Marshal(any) ([]byte, error) { return nil, nil }
 
-// writeRange writes an encoded RangeResponse as JSON, decoding one key-value pair at a time.
-func (h *jsonHandler) writeRange(w http.ResponseWriter, data []byte) error {
-	text, tail, err := h.aroundKVs(data)
-	if err != nil {
-		return err
+// streamResult returns a response of a stream as JSON, in the form that the gateway writes unchanged.
+func streamResult(s *schema, data []byte) (proto.Message, error) {
+	t := transcoder{text: append(make([]byte, 0, textBytes(len(data))), `{"result":`...), escapeHTML: true}
+	if err := t.message(s, data); err != nil {
+		return nil, malformedResponse(err)
 	}
-	var kv mvccpb.KeyValue
-	separator := ""
-	for f := wire.Read(data); f.Next(); {
-		if !f.IsBytes(fieldKVs) {
-			continue
-		}
-		if err := proto.Unmarshal(f.Bytes, &kv); err != nil {
-			return err
-		}
-		text, err = h.marshal.MarshalAppend(append(text, separator...), &kv)
-		if err != nil {
-			return err
-		}
-		separator = ","
-		if len(text) >= pieceBytes {
-			if _, err := w.Write(text); err != nil {
-				return err
-			}
-			text = text[:0]
-		}
-	}
-	_, err = w.Write(append(text, tail...))
-	return err
+	return &httpbody.HttpBody{Data: append(t.text, '}')}, nil
 }
 
-// aroundKVs returns the JSON of an encoded RangeResponse before its first key-value pair and after
-// its last one.
-func (h *jsonHandler) aroundKVs(data []byte) (head, tail []byte, err error) {
-	var others []byte
-	f := wire.Read(data)
-	for f.Next() {
-		if !f.IsBytes(fieldKVs) {
-			others = append(others, f.Raw()...)
-		}
-	}
-	var outline pb.RangeResponse
-	if err := errors.Join(f.Err(), proto.Unmarshal(others, &outline)); err != nil {
-		return nil, nil, err
-	}
-	outline.Kvs = []*mvccpb.KeyValue{{}} // The only list gets a placeholder.
-	text, err := h.marshal.Marshal(&outline)
-	if err != nil {
-		return nil, nil, err
-	}
-	before, after, _ := bytes.Cut(text, []byte("[{}]"))
-	return slices.Concat(before, []byte("[")), slices.Concat([]byte("]"), after), nil
+// textBytes estimates the size of a response as JSON.
+func textBytes(encoded int) int { return encoded + encoded/2 + 256 }
+
+func malformedResponse(err error) error {
+	return status.Errorf(codes.Internal, "grpc: failed to unmarshal the received message: %v", err)
 }
 
-// marshaler encodes the gateway's responses. An error has the fields of etcd 3.6 and later,
+// marshaler encodes the gateway's errors. An error has the fields of etcd 3.6 and later,
 // followed by those of etcd 3.5 and earlier, because clients use these fields to decide whether to
 // retry or to log in again. Patroni 4.0, for example, demotes its primary if a failed lease renewal
 // has no grpc_code.

@@ -17,7 +17,8 @@ import (
 type route struct {
 	path                         string
 	method                       string // /package.Service/Method
-	in, out                      protoreflect.MessageType
+	in                           protoreflect.MessageType
+	out                          *schema
 	clientStreams, serverStreams bool // whether the requests and the responses are streamed
 }
 
@@ -28,11 +29,16 @@ func routes() ([]route, error) {
 		return nil, err
 	}
 	var all []route
+	responses := schemas{}
 	for _, file := range append(files, pb.File_rpc_proto) {
 		for i := range file.Services().Len() {
 			methods := file.Services().Get(i).Methods()
 			for j := range methods.Len() {
-				all = append(all, routesOf(methods.Get(j))...)
+				out, err := responses.of(methods.Get(j).Output())
+				if err != nil {
+					return nil, err
+				}
+				all = append(all, routesOf(methods.Get(j), out)...)
 			}
 		}
 	}
@@ -40,14 +46,14 @@ func routes() ([]route, error) {
 }
 
 // routesOf returns the routes of one method. Most methods have exactly one.
-func routesOf(m protoreflect.MethodDescriptor) []route {
+func routesOf(m protoreflect.MethodDescriptor, out *schema) []route {
 	rule, ok := proto.GetExtension(m.Options(), annotations.E_Http).(*annotations.HttpRule)
 	if !ok || rule == nil {
 		return nil
 	}
 	one := route{
 		method: fmt.Sprintf("/%s/%s", m.Parent().FullName(), m.Name()),
-		in:     messageType(m.Input()), out: messageType(m.Output()),
+		in:     messageType(m.Input()), out: out,
 		clientStreams: m.IsStreamingClient(), serverStreams: m.IsStreamingServer(),
 	}
 	var all []route

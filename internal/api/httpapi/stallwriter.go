@@ -47,11 +47,11 @@ type stallWriter struct {
 	isStream bool
 }
 
-func (h *jsonHandler) newStallWriter(w http.ResponseWriter, r *http.Request, isStream bool) http.ResponseWriter {
+func (h *jsonHandler) newStreamWriter(w http.ResponseWriter, r *http.Request) http.ResponseWriter {
 	if _, socket := w.(*frameWriter); socket {
 		return w
 	}
-	return &stallWriter{ResponseWriter: w, handler: h, address: r.RemoteAddr, isStream: isStream}
+	return &stallWriter{ResponseWriter: w, handler: h, address: r.RemoteAddr, isStream: true}
 }
 
 // withStallTimeouts wraps the function that returns a stream's next message, so that the client
@@ -101,8 +101,8 @@ func (w *stallWriter) Write(b []byte) (n int, err error) {
 	return n, err
 }
 
-// responseCost is the memory charged per byte of a JSON response. It also covers the decoded
-// message.
+// responseCost is the memory charged per byte of a JSON response. It also covers the buffers
+// of the conversion.
 const responseCost = 2
 
 // backlog charges the responses to one request to the memory budget while they are being written.

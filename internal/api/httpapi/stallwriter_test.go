@@ -36,8 +36,13 @@ func (*endlessServices) NewStream(ctx context.Context, _ *grpc.StreamDesc, _ str
 type endless struct{ echo }
 
 func (e *endless) RecvMsg(out any) error {
-	out.(*pb.WatchResponse).CancelReason = strings.Repeat("x", 1<<16)
-	return e.ctx.Err()
+	return errors.Join(deliver(&pb.WatchResponse{CancelReason: strings.Repeat("x", 1<<16)}, out), e.ctx.Err())
+}
+
+// deliver passes a response to the caller of an RPC, as a connection does.
+func deliver(response proto.Message, out any) error {
+	data, err := rpc.Codec{}.Marshal(response)
+	return errors.Join(err, rpc.Codec{}.Unmarshal(data, out))
 }
 
 // The test also checks that the connection is released.
@@ -91,8 +96,7 @@ type rangeServices struct {
 }
 
 func (s *rangeServices) Invoke(_ context.Context, _ string, _, out any, _ ...grpc.CallOption) error {
-	data, err := rpc.Codec{}.Marshal(s.response)
-	return errors.Join(err, rpc.Codec{}.Unmarshal(data, out))
+	return deliver(s.response, out)
 }
 
 // watchedRecorder calls beforeWrite with the data of each write.

@@ -7,7 +7,15 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/mem"
+	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/base/wire"
+	"kvd/internal/transport/rpc"
 )
+
+// fieldCanceled is the number of the field canceled in a WatchResponse.
+const fieldCanceled = 4
 
 // endingWatch is a watch stream that ends after the server has canceled a watcher. Patroni ignores a cancellation, and
 // keeps trusting its cache until the response ends.
@@ -48,12 +56,24 @@ func (w *endingWatch) RecvMsg(m any) error {
 	if err != nil && w.hasEnded() {
 		return io.EOF
 	}
-	r := m.(*pb.WatchResponse)
-	if err == nil && r.Canceled && (r.CancelReason != "" || r.CompactRevision != 0) {
+	if err != nil {
+		return err
+	}
+	response := m.(*rpc.Message)
+	data := response.Take()
+	response.Data = mem.BufferSlice{mem.SliceBuffer(data)}
+	if wire.Find(data, fieldCanceled).Uint == 0 {
+		return nil
+	}
+	var r pb.WatchResponse
+	if err := proto.Unmarshal(data, &r); err != nil {
+		return malformedResponse(err)
+	}
+	if r.CancelReason != "" || r.CompactRevision != 0 {
 		w.canceled.Add(1)
 		w.wasRevoked.Store(!r.Created && r.CompactRevision == 0)
 	}
-	return err
+	return nil
 }
 
 func (w *endingWatch) hasEnded() bool {

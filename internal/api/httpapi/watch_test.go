@@ -8,9 +8,9 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
-	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/testkit"
+	"kvd/internal/transport/rpc"
 )
 
 // scriptedWatch returns its responses, and then blocks until it is interrupted.
@@ -28,9 +28,9 @@ func (s *scriptedWatch) RecvMsg(m any) error {
 		<-s.ctx.Done()
 		return s.ctx.Err()
 	}
-	proto.Merge(m.(proto.Message), s.responses[0])
+	next := s.responses[0]
 	s.responses = s.responses[1:]
-	return nil
+	return deliver(next, m)
 }
 
 func TestAWatchEndsAfterTheServerHasCanceledIt(t *testing.T) {
@@ -61,10 +61,10 @@ func TestAWatchEndsAfterTheServerHasCanceledIt(t *testing.T) {
 				testkit.Must(t, w.SendMsg(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{}}}))
 			}
 			for range c.responses {
-				testkit.Must(t, w.RecvMsg(&pb.WatchResponse{}))
+				testkit.Must(t, w.RecvMsg(&rpc.Message{}))
 			}
 			result := make(chan error, 1)
-			go func() { result <- w.RecvMsg(&pb.WatchResponse{}) }()
+			go func() { result <- w.RecvMsg(&rpc.Message{}) }()
 			hasEnded := func() bool {
 				synctest.Wait()
 				return len(result) > 0 && <-result == io.EOF //nolint:errorlint // the gateway compares it in this way

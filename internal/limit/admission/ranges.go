@@ -24,9 +24,9 @@ const (
 	// minOverdraft is how far the response to an applied write may exceed even a small budget. See
 	// AwaitApplied.
 	minOverdraft = 8 << 20
-	// DecodedCostFactor is the memory per byte of a response that is decoded and converted to JSON.
-	// Such a response exists as encoded bytes, as a decoded message, and as text that is a third
-	// longer.
+	// DecodedCostFactor is the memory per byte of a response that is decoded or converted to JSON
+	// as a whole. Such a response exists as encoded bytes, as a copy or a decoded message, and as
+	// text that is a third longer.
 	DecodedCostFactor = 3
 	// encodedCostFactor is the memory per byte of a response that is converted to JSON piece by
 	// piece. Such a response exists as the values that were read, and as encoded bytes.
