@@ -275,9 +275,16 @@ func (c *callCounters) all() []*callSeries {
 		return c.series
 	}
 	c.series = slices.Clone(c.series) // another scrape may be reading it
+	// The series share their label pairs, so that a scrape finds them in the processor's cache.
+	shared := map[[2]string]*dto.LabelPair{}
 	for _, m := range c.fresh {
 		add := func(desc *prometheus.Desc, value *atomic.Uint64, more ...string) {
 			labels := prometheus.MakeLabelPairs(desc, append([]string{m.kind, m.service, m.name}, more...))
+			for i, pair := range labels {
+				key := [2]string{pair.GetName(), pair.GetValue()}
+				labels[i] = cmp.Or(shared[key], pair)
+				shared[key] = labels[i]
+			}
 			c.series = append(c.series, &callSeries{desc, labels, value, c.created})
 		}
 		add(c.started, &m.started)
