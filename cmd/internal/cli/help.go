@@ -18,16 +18,6 @@ const (
 	flagIndent    = 10
 )
 
-var (
-	// A row of a table is split into its first column, with padding, and its description.
-	flagRow    = regexp.MustCompile(`^( +-\S.*? {2,})(\S.*)$`)
-	commandRow = regexp.MustCompile(`^(  \S+ +)(\S.*)$`)
-	// termRow matches a table of terms in a description, but not an example with a comment.
-	termRow = regexp.MustCompile(`^(  \S.{0,24}? {2,})([^\s#].*)$`)
-
-	commandsHeading = regexp.MustCompile(`(?i)^[\w -]*\bcommands:?$`)
-)
-
 // wrapHelpOf makes root and its subcommands pass their help through WrapHelp.
 func wrapHelpOf(root *cobra.Command) {
 	help := root.HelpFunc()
@@ -45,6 +35,13 @@ func wrapHelpOf(root *cobra.Command) {
 // columns. It wraps paragraphs and the tables of flags, commands and terms. It leaves synopses and
 // examples unchanged, because users copy them.
 func WrapHelp(text string) string {
+	// A row of a table is split into its first column, with padding, and its description.
+	flagRow := regexp.MustCompile(`^( +-\S.*? {2,})(\S.*)$`)
+	commandRow := regexp.MustCompile(`^(  \S+ +)(\S.*)$`)
+	// termRow matches a table of terms in a description, but not an example with a comment.
+	termRow := regexp.MustCompile(`^(  \S.{0,24}? {2,})([^\s#].*)$`)
+	commandsHeading := regexp.MustCompile(`(?i)^[\w -]*\bcommands:?$`)
+
 	var out []string
 	var inCommands bool
 	lines := strings.Split(text, "\n")

@@ -8,6 +8,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
 	"unicode"
 	"unicode/utf8"
 
@@ -104,11 +105,13 @@ const stringTag = "!!str"
 
 // ambiguous matches the strings that YAML 1.1, which kubectl reads, takes for Booleans, numbers in
 // base 60 or operators. The encoder quotes only what is ambiguous in YAML 1.2.
-var ambiguous = regexp.MustCompile(`^((?i:y|n|yes|no|on|off)|[-+]?\d[\d_]*(:[0-5]?\d)+(\.[\d_]*)?|=|<<)$`)
+var ambiguous = sync.OnceValue(func() *regexp.Regexp {
+	return regexp.MustCompile(`^((?i:y|n|yes|no|on|off)|[-+]?\d[\d_]*(:[0-5]?\d)+(\.[\d_]*)?|=|<<)$`)
+})
 
 func stringNode(text string) *yaml.Node {
 	node := &yaml.Node{Kind: yaml.ScalarNode, Tag: stringTag, Value: text}
-	if ambiguous.MatchString(text) {
+	if ambiguous().MatchString(text) {
 		node.Style = yaml.DoubleQuotedStyle
 	}
 	return node

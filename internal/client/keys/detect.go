@@ -92,7 +92,7 @@ func BeginsFile(line string, whole *bufio.Reader) bool {
 	}
 	// JSON can follow an assignment only as a part of its quoted value.
 	precedesJSON := bytes.IndexAny(bytes.TrimSpace(rest), "{[") == 0 && !strings.ContainsAny(line, `"'`)
-	return assignment.MatchString(line) && !precedesJSON
+	return assignment().MatchString(line) && !precedesJSON
 }
 
 // uncommenter replaces the comments in JSON text with spaces, and keeps the line breaks. It knows

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"regexp"
 	"strings"
+	"sync"
 	"unicode"
 
 	"kvd/internal/base/bounded"
@@ -18,7 +19,9 @@ import (
 // be secret.
 
 var (
-	assignment = regexp.MustCompile(`^(?:export[ \t]+)?(/?[\pL\pN_.-][\pL\pM\pN_./-]*)[ \t]*=`)
+	assignment = sync.OnceValue(func() *regexp.Regexp {
+		return regexp.MustCompile(`^(?:export[ \t]+)?(/?[\pL\pN_.-][\pL\pM\pN_./-]*)[ \t]*=`)
+	})
 	variable   = regexp.MustCompile(`^\$[A-Za-z_{(]`)
 	endComment = regexp.MustCompile(`[ \t]#`)
 
@@ -54,7 +57,7 @@ func (p *parser) dotenvLine(text string) (rest string, err error) {
 	if isBlankOrComment(line) {
 		return rest, nil
 	}
-	found := assignment.FindStringSubmatch(line)
+	found := assignment().FindStringSubmatch(line)
 	if found == nil {
 		return "", formatError(errors.New("expected JSON or NAME=VALUE"))
 	}
