@@ -5,6 +5,8 @@ import (
 	"context"
 	"errors"
 	"regexp"
+	"strings"
+	"unicode"
 	"unicode/utf8"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -63,6 +65,47 @@ func (p binaryPattern) FindIndex(subject []byte) []int {
 	return []int{at, at + len(p)}
 }
 
+// foldedPattern is a substring whose case is ignored. Package regexp would step through every byte of
+// a subject, so FindIndex first rules out the subjects that lack a part of the substring.
+type foldedPattern struct {
+	whole *regexp.Regexp
+	part  []byte // ASCII that only ASCII matches; not empty
+}
+
+func (p foldedPattern) FindIndex(subject []byte) []int {
+	lower := byte(unicode.ToLower(rune(p.part[0])))
+	upper := byte(unicode.ToUpper(rune(p.part[0])))
+	if p.hasPart(subject, lower) || upper != lower && p.hasPart(subject, upper) {
+		return p.whole.FindIndex(subject)
+	}
+	return nil
+}
+
+// hasPart reports whether the subject contains the part in a spelling that begins with first.
+func (p foldedPattern) hasPart(subject []byte, first byte) bool {
+	for {
+		at := bytes.IndexByte(subject, first)
+		if at < 0 || len(subject)-at < len(p.part) {
+			return false
+		}
+		if bytes.EqualFold(subject[at:at+len(p.part)], p.part) {
+			return true
+		}
+		subject = subject[at+1:]
+	}
+}
+
+// longestASCIIPart returns the longest part of a text that matches only ASCII if case is ignored. That
+// excludes K and S, which also match the Kelvin sign and the long s.
+func longestASCIIPart(text string) (longest string) {
+	for part := range strings.FieldsFuncSeq(text, func(r rune) bool { return r >= utf8.RuneSelf || strings.ContainsRune("KkSs", r) }) {
+		if len(part) > len(longest) {
+			longest = part
+		}
+	}
+	return longest
+}
+
 // Compile prepares the request's pattern.
 func (q SearchRequest) Compile() (Pattern, error) {
 	pattern := q.Pattern
@@ -78,7 +121,14 @@ func (q SearchRequest) Compile() (Pattern, error) {
 	if q.IgnoreCase {
 		pattern = "(?i)" + pattern
 	}
-	return regexp.Compile(pattern)
+	whole, err := regexp.Compile(pattern)
+	if err != nil {
+		return nil, err
+	}
+	if part := longestASCIIPart(q.Pattern); part != "" && q.IgnoreCase && !q.Regexp {
+		return foldedPattern{whole, []byte(part)}, nil
+	}
+	return whole, nil
 }
 
 // Search returns one page with up to limit matches. Values are matched as they are stored, so a
