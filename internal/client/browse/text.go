@@ -44,7 +44,11 @@ func isJoiner(previous, r rune) bool {
 	return (r == '\u200c' || r == '\u200d') && previous >= utf8.RuneSelf && previous != utf8.RuneError && !isInvisible(previous)
 }
 
+// escapeIf escapes invalid UTF-8 and the hidden characters, which must not include printable ASCII.
 func escapeIf(raw string, hidden func(rune) bool) string {
+	if !strings.ContainsFunc(raw, func(r rune) bool { return r < ' ' || r > '~' }) {
+		return raw
+	}
 	var text strings.Builder
 	var previous rune
 	for raw != "" {
