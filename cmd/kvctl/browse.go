@@ -165,23 +165,32 @@ the key names. To compute them, kvctl reads all values below the prefix.`,
 			if err != nil {
 				return err
 			}
+			list := p.printLevel
 			if *tree {
-				return browse.WalkTree(ctx, c, parts, q, func(depth int, e browse.Entry) error {
-					text := strings.Repeat("  ", depth) + browse.Escape(string(e.Name))
-					if !e.Folder {
-						text += " (" + prose.Bytes(int64(e.Bytes)) + ")"
-					}
-					return p.print(lineView{text + "\n", e})
-				})
+				list = p.printTree
 			}
-			return browse.Walk(ctx, c, parts, q, func(e browse.Entry) error {
-				count := ""
-				if e.Folder {
-					count = prose.Plural(e.Keys, "key")
-				}
-				return p.print(lineView{fmt.Sprintf("%14s %9s  %s\n", count, prose.Bytes(int64(e.Bytes)), browse.Escape(string(e.Key))), e})
-			})
+			return p.buffered(func() error { return list(ctx, c, parts, q) })
 		})
+	})
+}
+
+func (p *program) printLevel(ctx context.Context, c keys.Cluster, parts []browse.Interval, q browse.ListRequest) error {
+	return browse.Walk(ctx, c, parts, q, func(e browse.Entry) error {
+		count := ""
+		if e.Folder {
+			count = prose.Plural(e.Keys, "key")
+		}
+		return p.print(lineView{fmt.Sprintf("%14s %9s  %s\n", count, prose.Bytes(int64(e.Bytes)), browse.Escape(string(e.Key))), e})
+	})
+}
+
+func (p *program) printTree(ctx context.Context, c keys.Cluster, parts []browse.Interval, q browse.ListRequest) error {
+	return browse.WalkTree(ctx, c, parts, q, func(depth int, e browse.Entry) error {
+		size := ""
+		if !e.Folder {
+			size = " (" + prose.Bytes(int64(e.Bytes)) + ")"
+		}
+		return p.print(lineView{strings.Repeat("  ", depth) + browse.Escape(string(e.Name)) + size + "\n", e})
 	})
 }
 

@@ -3,12 +3,14 @@ package main
 import (
 	"bytes"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"strings"
 
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
@@ -277,10 +279,34 @@ type getView struct {
 func (v getView) simple(out *outputBuffer) {
 	for _, kv := range v.GetKvs() {
 		if !v.valueOnly {
-			out.line(out.text(kv.GetKey()))
+			out.dataLine(kv.GetKey())
 		}
-		out.line(out.text(kv.GetValue()))
+		out.dataLine(kv.GetValue())
 	}
+}
+
+// encodeJSON prints what writeJSON would, but one key at a time, so that the whole text is never in
+// memory. The response must have a key.
+func (v getView) encodeJSON(out *outputBuffer) error {
+	frame, err := json.Marshal(&pb.RangeResponse{Header: v.Header, Kvs: []*mvccpb.KeyValue{nil}, More: v.More, Count: v.Count})
+	if err != nil {
+		return err
+	}
+	before, after, _ := bytes.Cut(frame, []byte("null")) // All other values are numbers or Booleans.
+	out.Write(before)
+	encoder := json.NewEncoder(out)
+	for i, kv := range v.Kvs {
+		if i > 0 {
+			out.WriteByte(',')
+		}
+		if err := encoder.Encode(kv); err != nil {
+			return err
+		}
+		out.Truncate(out.Len() - 1) // the encoder's newline
+		out.spill()
+	}
+	out.Write(after)
+	return out.WriteByte('\n')
 }
 
 func (v getView) fields(out *outputBuffer) {

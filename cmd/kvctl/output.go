@@ -1,7 +1,9 @@
 package main
 
 import (
+	"bufio"
 	"bytes"
+	"cmp"
 	"encoding/hex"
 	"encoding/json"
 	"fmt"
@@ -77,9 +79,10 @@ func supports(format string, a view) error {
 	return nil
 }
 
-// print renders a view in the selected format and writes it to standard output in a single write.
+// print renders a view in the selected format and writes it to standard output. That takes a single
+// write, unless the view has more than spillBytes of keys and values.
 func (p *program) print(a view) error {
-	out := &outputBuffer{hex: p.globals.hex}
+	out := &outputBuffer{hex: p.globals.hex, to: p}
 	if terminal.IsTerminal(p.out) {
 		out.width = terminal.Width(p.out)
 	}
@@ -89,7 +92,13 @@ func (p *program) print(a view) error {
 	case "fields":
 		a.(fieldsView).fields(out)
 	case "json":
-		return p.writeJSON(jsonOf(a, out.hex))
+		keys, ok := a.(getView)
+		if !ok || len(keys.GetKvs()) == 0 {
+			return p.writeJSON(jsonOf(a, out.hex))
+		}
+		if err := keys.encodeJSON(out); err != nil {
+			return err
+		}
 	case "protobuf":
 		message, _ := a.(proto.Message)
 		if a, ok := a.(messageView); ok {
@@ -106,7 +115,21 @@ func (p *program) print(a view) error {
 			return cli.Fail(cli.ExitError, err)
 		}
 	}
-	return p.write(p.out, out.Bytes())
+	out.flush()
+	return out.err
+}
+
+// buffered runs do, and combines what it prints into large writes unless standard output is a terminal.
+func (p *program) buffered(do func() error) error {
+	if terminal.IsTerminal(p.out) {
+		return do()
+	}
+	direct := p.out
+	buffer := bufio.NewWriterSize(direct, spillBytes)
+	p.out = buffer
+	err := do()
+	p.out = direct
+	return cmp.Or(err, withExitCode(cli.ExitIO, buffer.Flush()))
 }
 
 // textOutput returns the stream for prompts and for text that is not a view. With -w json, that is standard error,
@@ -157,11 +180,33 @@ func (p *program) write(to io.Writer, text []byte) error {
 // orEmpty returns a slice that is encoded as [] instead of null.
 func orEmpty[E any](all []E) []E { return append([]E{}, all...) }
 
+// spillBytes is the size from which a long output is written in parts. It is the capacity of a pipe.
+const spillBytes = 64 << 10
+
 // outputBuffer accumulates the rendered text of one view.
 type outputBuffer struct {
 	bytes.Buffer
 	hex   bool
 	width int // terminal width in columns; 0 if the output is not a terminal
+
+	to  *program // its standard output receives the text; if nil, the buffer keeps all of it
+	err error    // from the first write that failed
+}
+
+// spill writes the text so far if it is long. Call it only between characters, because each part is
+// escaped separately for a terminal.
+func (out *outputBuffer) spill() {
+	if out.to != nil && out.Len() >= spillBytes {
+		out.flush()
+	}
+}
+
+// flush writes the text and empties the buffer. After a failure, it discards the text.
+func (out *outputBuffer) flush() {
+	if out.err == nil {
+		out.err = out.to.write(out.to.out, out.Bytes())
+	}
+	out.Reset()
 }
 
 func (out *outputBuffer) line(words ...any) { fmt.Fprintln(out, words...) }
@@ -177,21 +222,22 @@ func (out *outputBuffer) rows(_ []string, rows [][]string) {
 
 // pair prints a key and its value on separate lines.
 func (out *outputBuffer) pair(kv *mvccpb.KeyValue) {
-	out.line(out.text(kv.GetKey()))
-	out.line(out.text(kv.GetValue()))
+	out.dataLine(kv.GetKey())
+	out.dataLine(kv.GetValue())
 }
 
-// text returns b unchanged or, with --hex, in the form \x61\x62.
-func (out *outputBuffer) text(b []byte) string {
-	if !out.hex {
-		return string(b)
+// dataLine prints a key or a value as a line: unchanged or, with --hex, in the form \x61\x62.
+func (out *outputBuffer) dataLine(b []byte) {
+	if out.hex {
+		for i := range b {
+			out.WriteString(`\x`)
+			out.Write(hex.AppendEncode(out.AvailableBuffer(), b[i:i+1]))
+		}
+	} else {
+		out.Write(b)
 	}
-	var s strings.Builder
-	for i := range b {
-		s.WriteString(`\x`)
-		s.WriteString(hex.EncodeToString(b[i : i+1]))
-	}
-	return s.String()
+	out.WriteByte('\n')
+	out.spill()
 }
 
 // id prints a member or cluster ID as the field name.
@@ -231,4 +277,5 @@ func (out *outputBuffer) pairFields(prefix string, kv *mvccpb.KeyValue) {
 	out.linef(`"%sVersion" : %d`, prefix, kv.GetVersion())
 	out.linef(`"%sValue" : %q`, prefix, kv.GetValue())
 	out.lease(prefix+"Lease", kv.GetLease())
+	out.spill()
 }
