@@ -310,3 +310,19 @@ func TestAuthErrorsHaveHints(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyParallelCommandsKeepAllCPUs(t *testing.T) {
+	for line, want := range map[string]int{
+		"get": 1, "snapshot save": 1, "unknown": 1, "check perf": 0, "--debug imp": 0, "diff": 0, "make-mirror": 0, "ui": 0,
+	} {
+		limit := 0
+		p := &program{out: new(bytes.Buffer), errs: new(bytes.Buffer), setMaxProcs: func(n int) int {
+			limit = n
+			return 0
+		}}
+		p.execute(strings.Fields(line + " --help"))
+		if limit != want {
+			t.Errorf("%s: the limit is %d, want %d", line, limit, want)
+		}
+	}
+}

@@ -9,10 +9,13 @@ package main
 import (
 	"os"
 	"path/filepath"
+	"runtime"
 
 	"github.com/spf13/cobra"
 	etcd "go.etcd.io/etcd/api/v3/version"
+	"google.golang.org/grpc/experimental"
 	"google.golang.org/grpc/grpclog"
+	"google.golang.org/grpc/mem"
 
 	"kvd"
 	"kvd/cmd/internal/cli"
@@ -26,6 +29,7 @@ var version, commit string
 
 func main() {
 	cobra.EnablePrefixMatching = true // accept "kvctl comp 7", as etcdctl does
+	refineBufferPool()
 	p := &program{
 		etcdctl:  filepath.Base(os.Args[0]) == "etcdctl",
 		in:       os.Stdin,
@@ -38,7 +42,21 @@ func main() {
 		grpcLog:  grpclog.SetLoggerV2,
 		member:   apiclient.LocalMember{Endpoint: defaultEndpoint, Dir: "/run/kvd"},
 	}
+	if os.Getenv("GOMAXPROCS") == "" {
+		p.setMaxProcs = runtime.GOMAXPROCS
+	}
 	os.Exit(p.execute(os.Args[1:]))
+}
+
+// refineBufferPool adds the sizes between 32 KiB and 1 MiB to gRPC's buffer pool. The pool clears a
+// whole buffer for each message, which would be 1 MiB for each chunk of a snapshot, at just over 32 KiB.
+// It must run before any other use of gRPC.
+func refineBufferPool() {
+	pool, err := mem.NewBinaryTieredBufferPool(8, 12, 14, 15, 16, 17, 18, 19, 20) // powers of two
+	if err != nil {
+		panic(err) // an exponent exceeds the size of a word
+	}
+	experimental.SetDefaultBufferPool(pool)
 }
 
 func newVersionCommand(p *program) *cobra.Command {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -31,6 +32,8 @@ type program struct {
 	member   apiclient.LocalMember
 	shell    remedy.Shell // for the commands that messages suggest
 	tty      string       // the path of the controlling terminal
+
+	setMaxProcs func(int) int // runtime.GOMAXPROCS; nil if the setting must stay
 
 	data *dataInput // nil unless the command reads data from in
 
@@ -61,6 +64,9 @@ func (p *program) execute(args []string) int {
 		p.warnf("Error: unknown command %q for \"kvctl\"; did you mean \"kvctl %s\"?\nRun 'kvctl --help' for usage.\n", typed, meant)
 		return cli.ExitError
 	}
+	if p.setMaxProcs != nil && !worksInParallel(cmd) {
+		p.setMaxProcs(1)
+	}
 	if !cli.Execute(root, args, cli.Streams{In: p.in, Out: p.out, Errs: p.errs, Terminal: p.terminal}) {
 		if cmd.Name() == "diff" || cmd.Name() == "find" {
 			return exitSearchFailed
@@ -68,6 +74,15 @@ func (p *program) execute(args []string) int {
 		return cli.ExitError
 	}
 	return p.report(p.outcome)
+}
+
+// worksInParallel reports whether a command can keep several CPUs busy. The goroutines of the other
+// commands mostly take turns, and waking a second thread for each turn adds a quarter to their CPU time.
+func worksInParallel(cmd *cobra.Command) bool {
+	for cmd.HasParent() && cmd.Parent().HasParent() {
+		cmd = cmd.Parent()
+	}
+	return slices.Contains([]string{"check", "diff", "import", "make-mirror", "ui"}, cmd.Name())
 }
 
 // intendedCommand returns kvctl's name for a command if err rejects the name that other tools use.
