@@ -41,7 +41,10 @@ func TestSingleCommandTreeMatchesTheFullTree(t *testing.T) {
 			t.Errorf("%s is used in another way where it is alone: %v", c.name, err)
 		}
 	}
-	for line, want := range map[string]string{"get x": "get", "ge x": "", "--debug get x": "", "help get": "", "completion bash": "", "": ""} {
+	for line, want := range map[string]string{
+		"get x": "get", "ge x": "", "--debug get x": "", "help get": "", "completion bash": "", "": "",
+		"--user=a --debug=true get x": "get", "--user get put": "", "--user=get": "", "-- get": "",
+	} {
 		if got := commandOf(strings.Fields(line)); got != want {
 			t.Errorf("%q begins with %q, want %q", line, got, want)
 		}

@@ -207,9 +207,12 @@ func allCommands() []namedCommand {
 	}
 }
 
-// commandOf returns the first argument if it is the full name of a top-level command. Otherwise it
-// returns "", and the full command tree is needed to resolve abbreviations or print help.
+// commandOf returns the first argument after any flags of the form --name=value, if it is the full name of a
+// top-level command. Otherwise it returns "", and the full command tree is needed to resolve abbreviations or print help.
 func commandOf(args []string) string {
+	for len(args) > 0 && strings.HasPrefix(args[0], "--") && strings.Contains(args[0], "=") {
+		args = args[1:]
+	}
 	for _, c := range allCommands() {
 		if len(args) > 0 && c.name == args[0] && c.name != "completion" { // completion scripts describe all commands
 			return c.name
