@@ -458,7 +458,7 @@ func TestPendingDoesNotCountCommittedRowsTwice(t *testing.T) {
 // The test applies the WAL of a member that etcd 3.5 created, from its first entry on.
 func TestLegacyRequestsOfEtcd35AreApplied(t *testing.T) {
 	old := filepath.Join(t.TempDir(), "wal")
-	testkit.Must(t, os.CopyFS(old, os.DirFS(filepath.Join("..", "storage", "offline", "testdata", "etcd-3.5", "member", "wal"))))
+	testkit.Must(t, os.CopyFS(old, os.DirFS(filepath.Join("..", "bootstrap", "offline", "testdata", "etcd-3.5", "member", "wal"))))
 	h := newTestMember(t)
 	log := testkit.Value(wal.Open(h.walDir(), h.wal))(t)
 	var entries []*raftpb.Entry

@@ -336,7 +336,8 @@ func FuzzDatabase(f *testing.F) {
 
 // FuzzLog feeds damaged WALs to all code that reads a WAL.
 func FuzzLog(f *testing.F) {
-	packed, err := os.ReadFile(filepath.Join("..", "wal", "testdata", "etcd-3.7.3", "snapshots", "0000000000000000-0000000000000000.wal.gz"))
+	samples := filepath.Join("..", "..", "storage", "wal", "testdata", "etcd-3.7.3", "snapshots")
+	packed, err := os.ReadFile(filepath.Join(samples, "0000000000000000-0000000000000000.wal.gz"))
 	testkit.Must(f, err)
 	in := testkit.Value(gzip.NewReader(bytes.NewReader(packed)))(f)
 	content := testkit.Value(io.ReadAll(in))(f)

@@ -23,7 +23,7 @@ import (
 // sample unpacks a file that etcd 3.7.3 wrote, and returns its path.
 func sample(t testing.TB, name string) string {
 	t.Helper()
-	packed := testkit.Value(os.Open(filepath.Join("..", "store", "testdata", name+".gz")))(t)
+	packed := testkit.Value(os.Open(filepath.Join("..", "..", "storage", "store", "testdata", name+".gz")))(t)
 	defer packed.Close()
 	in := testkit.Value(gzip.NewReader(packed))(t)
 	b := testkit.Value(io.ReadAll(in))(t)
@@ -104,7 +104,7 @@ func TestNonDatabaseFilesAreDiagnosed(t *testing.T) {
 		empty:                      "is empty",
 		text:                       "is not a snapshot or a database, or its beginning is damaged",
 		zipped:                     "decompress it first: unzip",
-		filepath.Join("..", "store", "testdata", "etcd-3.7.3.db.gz"): "decompress it first: gunzip",
+		filepath.Join("..", "..", "storage", "store", "testdata", "etcd-3.7.3.db.gz"): "decompress it first: gunzip",
 	} {
 		_, status := StatusOf(path, Options{})
 		_, hash := HashKVOf(path, 0, Options{})
