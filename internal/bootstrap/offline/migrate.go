@@ -123,6 +123,7 @@ func oldestReader(dir string) (needed member.Version, err error) {
 	if err != nil {
 		return needed, err
 	}
+	fields := versionedFields{}
 	err = wal.Dump(dir, func(r wal.Record) error {
 		isReplayed := r.Kind == wal.KindEntry && r.Entry.GetIndex() > health.Start.Index
 		isCommand := r.Entry.GetType() == raftpb.EntryNormal && len(r.Entry.GetData()) > 0
@@ -143,7 +144,7 @@ func oldestReader(dir string) (needed member.Version, err error) {
 			}
 			needed = newer(needed, v)
 		}
-		needed = newer(needed, readerOf(request.ProtoReflect()))
+		needed = newer(needed, fields.readerOf(request.ProtoReflect()))
 		return nil
 	})
 	return needed, err
@@ -156,25 +157,51 @@ func newer(a, b member.Version) member.Version {
 	return a
 }
 
+// versionedFields remembers, for each type of message, the fields that have a version or may contain
+// one. Reading the protobuf annotations takes longer than decoding a request.
+type versionedFields map[protoreflect.MessageDescriptor][]versionedField
+
+type versionedField struct {
+	protoreflect.FieldDescriptor
+	since member.Version // zero without an annotation
+}
+
+func (known versionedFields) of(message protoreflect.MessageDescriptor) []versionedField {
+	fields, ok := known[message]
+	if ok {
+		return fields
+	}
+	for i := range message.Fields().Len() {
+		field := versionedField{FieldDescriptor: message.Fields().Get(i)}
+		since, _ := proto.GetExtension(field.Options(), versionpb.E_EtcdVersionField).(string)
+		if v, err := member.ParseVersion(since); err == nil {
+			field.since = v
+		}
+		if since != "" || field.Message() != nil {
+			fields = append(fields, field)
+		}
+	}
+	known[message] = fields
+	return fields
+}
+
 // readerOf returns the oldest etcd version that knows all fields set in a message, according to the
 // protobuf annotations.
-func readerOf(m protoreflect.Message) (needed member.Version) {
-	m.Range(func(field protoreflect.FieldDescriptor, value protoreflect.Value) bool {
-		if since, ok := proto.GetExtension(field.Options(), versionpb.E_EtcdVersionField).(string); ok && since != "" {
-			if v, err := member.ParseVersion(since); err == nil {
-				needed = newer(needed, v)
-			}
+func (known versionedFields) readerOf(m protoreflect.Message) (needed member.Version) {
+	for _, field := range known.of(m.Descriptor()) {
+		if !m.Has(field.FieldDescriptor) {
+			continue
 		}
-		switch {
+		needed = newer(needed, field.since)
+		switch value := m.Get(field.FieldDescriptor); {
 		case field.Message() == nil || field.IsMap():
 		case field.IsList():
 			for i := range value.List().Len() {
-				needed = newer(needed, readerOf(value.List().Get(i).Message()))
+				needed = newer(needed, known.readerOf(value.List().Get(i).Message()))
 			}
 		default:
-			needed = newer(needed, readerOf(value.Message()))
+			needed = newer(needed, known.readerOf(value.Message()))
 		}
-		return true
-	})
+	}
 	return needed
 }

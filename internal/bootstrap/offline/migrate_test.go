@@ -9,6 +9,7 @@ import (
 )
 
 func TestWALRequiresVersionOfItsNewestField(t *testing.T) {
+	fields := versionedFields{}
 	for _, c := range []struct {
 		request *pb.InternalRaftRequest
 		want    string
@@ -18,7 +19,7 @@ func TestWALRequiresVersionOfItsNewestField(t *testing.T) {
 		{&pb.InternalRaftRequest{Txn: &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestTxn{RequestTxn: &pb.TxnRequest{}}}}}}, "3.3.0"},
 		{&pb.InternalRaftRequest{DowngradeVersionTest: &pb.DowngradeVersionTestRequest{}}, "3.6.0"},
 	} {
-		if got := readerOf(c.request.ProtoReflect()); got.String() != c.want {
+		if got := fields.readerOf(c.request.ProtoReflect()); got.String() != c.want {
 			t.Errorf("%v needs %s, not %s", c.request, got, c.want)
 		}
 	}
