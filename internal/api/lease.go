@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -142,11 +144,26 @@ func (l *leases) localTimeToLive(ctx context.Context, id lease.ID, keys bool) (*
 	}
 	reply := &pb.LeaseTimeToLiveResponse{ID: int64(id), TTL: int64(left / time.Second), GrantedTTL: granted.TTL}
 	if keys {
-		for key := range v.LeaseKeys(id) {
-			reply.Keys = append(reply.Keys, []byte(key))
-		}
+		reply.Keys = copyKeys(v.LeaseKeys(id))
 	}
 	return reply, nil
+}
+
+// copyKeys copies the keys into one buffer. It iterates twice, which costs less than collecting the
+// garbage of growing slices.
+func copyKeys(keys iter.Seq[string]) [][]byte {
+	count, size := 0, 0
+	for key := range keys {
+		count++
+		size += len(key)
+	}
+	all := slices.Grow([][]byte(nil), count)
+	buffer := make([]byte, 0, size)
+	for key := range keys {
+		buffer = append(buffer, key...)
+		all = append(all, slices.Clip(buffer[len(buffer)-len(key):]))
+	}
+	return all
 }
 
 func (l *leases) leaseLeases(ctx context.Context, _ *pb.LeaseLeasesRequest, _ []byte) (any, error) {

@@ -59,7 +59,7 @@ func (m *maintenance) snapshot(c *streamCall) error {
 	if s.left != 0 {
 		return fmt.Errorf("snapshot: the data is %d bytes shorter than its announced size", s.left)
 	}
-	if err := s.send(s.sum.Sum(nil)); err != nil {
+	if err := c.send(s.message(mem.SliceBuffer(s.sum.Sum(nil)))); err != nil {
 		return err
 	}
 	m.logger.Info("sent a snapshot to a client", "bytes", file.Size(), "took", time.Since(began))
@@ -100,8 +100,8 @@ func withoutTokenKeys(ctx context.Context, image *store.Copy) (databaseFile, err
 // blobWriter splits the data written to it into SnapshotResponse messages.
 type blobWriter struct {
 	call    *streamCall
-	blob    []byte // buffered data, shorter than blobBytes
-	left    int64  // snapshot bytes that have not been sent yet
+	blob    *[]byte // buffered data, shorter than blobBytes; nil if there is none
+	left    int64   // snapshot bytes that have not been sent yet
 	version string
 	sum     hash.Hash
 }
@@ -109,13 +109,13 @@ type blobWriter struct {
 func (w *blobWriter) Write(p []byte) (n int, err error) {
 	for len(p) > 0 {
 		if w.blob == nil {
-			w.blob = make([]byte, 0, blobBytes) // The transport still references the previous buffer.
+			w.blob = buffers.Get(blobBytes)
 		}
-		part := min(len(p), blobBytes-len(w.blob))
-		w.blob = append(w.blob, p[:part]...)
+		part := min(len(p), blobBytes-len(*w.blob))
+		*w.blob = append(*w.blob, p[:part]...)
 		n += part
 		p = p[part:]
-		if len(w.blob) == blobBytes {
+		if len(*w.blob) == blobBytes {
 			if err := w.flush(); err != nil {
 				return n, err
 			}
@@ -125,23 +125,23 @@ func (w *blobWriter) Write(p []byte) (n int, err error) {
 }
 
 func (w *blobWriter) flush() error {
-	if len(w.blob) == 0 {
+	if w.blob == nil {
 		return nil
 	}
 	blob := w.blob
 	w.blob = nil
-	w.sum.Write(blob)
-	w.left -= int64(len(blob))
-	return w.send(blob)
+	w.sum.Write(*blob)
+	w.left -= int64(len(*blob))
+	return w.call.send(w.message(mem.NewBuffer(blob, buffers)))
 }
 
-// send sends a SnapshotResponse with this blob.
-func (w *blobWriter) send(blob []byte) error {
-	before := wire.AppendLength(wire.AppendInt(nil, 2, uint64(w.left)), 3, len(blob))
-	out := mem.BufferSlice{mem.SliceBuffer(before), mem.SliceBuffer(blob)}
+// message returns a SnapshotResponse that owns this blob.
+func (w *blobWriter) message(blob mem.Buffer) *rpc.Message {
+	before := wire.AppendLength(wire.AppendInt(nil, 2, uint64(w.left)), 3, blob.Len())
+	out := mem.BufferSlice{mem.SliceBuffer(before), blob}
 	if w.version != "" {
 		after := wire.AppendNonEmpty(nil, 4, w.version)
 		out = append(out, mem.SliceBuffer(after))
 	}
-	return w.call.send(&rpc.Message{Data: out})
+	return &rpc.Message{Data: out}
 }
