@@ -203,7 +203,7 @@ func (r *longReply) AppendNext(b []byte, n int) []byte {
 		kvs := r.kvs
 		for len(kvs) > 0 && len(b)+maxPrefixBytes+len(kvs[0]) <= end {
 			if len(kvs) > prefetchAhead {
-				prefetchPair(kvs[prefetchAhead])
+				prefetch.Bytes(kvs[prefetchAhead])
 			}
 			b = wire.AppendBytes(b, fieldKVs, kvs[0])
 			kvs = kvs[1:]
@@ -220,18 +220,6 @@ func (r *longReply) AppendNext(b []byte, n int) []byte {
 
 // prefetchAhead is how many pairs ahead of the copy position are prefetched into the CPU cache.
 const prefetchAhead = 4
-
-// prefetchPair prefetches the beginning of a pair. The hardware prefetcher loads the rest of a long
-// pair.
-func prefetchPair(kv []byte) {
-	const (
-		step     = 320 // bytes that one call to prefetch.Value covers
-		maxBytes = 1 << 10
-	)
-	for at := 0; at < min(len(kv), maxBytes); at += step {
-		prefetch.Value(&kv[at])
-	}
-}
 
 // appendUpTo moves bytes from the start of *rest to b until len(b) == end or *rest is empty.
 func appendUpTo(b []byte, end int, rest *[]byte) []byte {

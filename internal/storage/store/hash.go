@@ -1,10 +1,10 @@
 package store
 
 import (
+	"bufio"
 	"bytes"
 	"encoding/binary"
 	"fmt"
-	"hash"
 	"hash/crc32"
 )
 
@@ -38,13 +38,19 @@ func (f *File) hash(skip func(bucket string, key []byte) bool, visit func(Bucket
 	}()
 	defer Catch(&err)
 	h := crc32.New(crc32.MakeTable(crc32.Castagnoli))
+	w := bufio.NewWriterSize(h, hashBufferBytes)
 	for _, name := range r.bucketNames() {
-		if err := hashBucket(h, name, r, skip, visit); err != nil {
+		if err := hashBucket(w, name, r, skip, visit); err != nil {
 			return 0, err
 		}
 	}
-	return h.Sum32(), nil
+	err = w.Flush()
+	return h.Sum32(), err
 }
+
+// hashBufferBytes is how much is hashed at once. A CRC is several times faster for long inputs than
+// for single rows.
+const hashBufferBytes = 16 << 10
 
 // bucketNames returns the names of all buckets, in order.
 func (r *fileReader) bucketNames() (bucketNames []string) {
@@ -60,13 +66,13 @@ func (r *fileReader) bucketNames() (bucketNames []string) {
 }
 
 func hashBucket(
-	h hash.Hash32, bucket string, r *fileReader, skip func(string, []byte) bool, visit func(Bucket, []byte, []byte) error,
+	w *bufio.Writer, bucket string, r *fileReader, skip func(string, []byte) bool, visit func(Bucket, []byte, []byte) error,
 ) (err error) {
-	h.Write([]byte(bucket))
+	_, _ = w.WriteString(bucket) // Flush reports any error.
 	r.scanWhole(Bucket(bucket), func(key, value []byte) bool {
 		if !skip(bucket, key) {
-			h.Write(key)
-			h.Write(value)
+			_, _ = w.Write(key)
+			_, _ = w.Write(value)
 		}
 		if visit != nil {
 			err = visit(Bucket(bucket), key, value)

@@ -79,7 +79,7 @@ func (r *fileReader) willRead(value []byte) {
 
 // scanWhole visits all rows of a bucket, for a caller that reads every byte of them.
 func (r *fileReader) scanWhole(bucket Bucket, visit func(key, value []byte) bool) {
-	r.Scan(bucket, nil, nil, func(key, value []byte) bool {
+	r.scan(bucket, nil, nil, true, func(key, value []byte) bool {
 		r.willRead(value)
 		return visit(key, value)
 	})

@@ -100,6 +100,11 @@ func (r *fileReader) Value(bucket Bucket, key []byte) []byte {
 
 // Scan implements Reader.
 func (r *fileReader) Scan(bucket Bucket, from, to []byte, visit func(key, value []byte) bool) {
+	r.scan(bucket, from, to, false, visit)
+}
+
+// scan is like Scan. wholeValues means that visit reads all of each value, not only its first fields.
+func (r *fileReader) scan(bucket Bucket, from, to []byte, wholeValues bool, visit func(key, value []byte) bool) {
 	var ahead [scanAhead]row
 	c, key, value := r.seek(bucket, from)
 	rows := append(ahead[:0], row{key: key, value: value})
@@ -109,7 +114,7 @@ func (r *fileReader) Scan(bucket Bucket, from, to []byte, visit func(key, value 
 				return
 			}
 		}
-		rows = r.next(c, ahead[:0:min(2*len(rows), scanAhead)])
+		rows = r.next(c, ahead[:0:min(2*len(rows), scanAhead)], wholeValues)
 	}
 }
 
@@ -135,7 +140,7 @@ func (r *fileReader) seek(bucket Bucket, from []byte) (c *bolt.Cursor, key, valu
 }
 
 // next fills rows up to its capacity, or to the end of the bucket.
-func (r *fileReader) next(c *bolt.Cursor, rows []row) []row {
+func (r *fileReader) next(c *bolt.Cursor, rows []row, wholeValues bool) []row {
 	defer r.catchCorruption()
 	for len(rows) < cap(rows) {
 		key, value := c.Next()
@@ -143,7 +148,11 @@ func (r *fileReader) next(c *bolt.Cursor, rows []row) []row {
 			break
 		}
 		prefetch.Ends(unsafe.Pointer(unsafe.SliceData(key)), len(key))
-		prefetch.Ends(unsafe.Pointer(unsafe.SliceData(value)), min(len(value), 64)) // covers the value's first fields
+		if wholeValues {
+			prefetch.Bytes(value)
+		} else {
+			prefetch.Ends(unsafe.Pointer(unsafe.SliceData(value)), min(len(value), 64)) // covers the value's first fields
+		}
 		rows = append(rows, row{key: key, value: value})
 		r.noteRow(key, value)
 	}
