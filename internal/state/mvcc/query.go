@@ -3,6 +3,7 @@ package mvcc
 import (
 	"bytes"
 	"cmp"
+	"encoding/binary"
 	"math"
 	"slices"
 )
@@ -147,14 +148,15 @@ func (v *View) Range(q Query) (RangeResult, error) {
 			return RangeResult{}, err
 		}
 		result.Count = int64(len(matches))
-		if matches, err = s.filterAndSort(&q, matches); err != nil {
+		var loaded [][]byte
+		if matches, loaded, err = s.filterAndSort(&q, matches); err != nil {
 			return RangeResult{}, err
 		}
 		if q.Limit > 0 && int64(len(matches)) > q.Limit {
 			matches = matches[:q.Limit]
 			result.More = true
 		}
-		result.KVs, err = s.kvs(&q, matches)
+		result.KVs, err = s.kvs(&q, matches, loaded)
 		if err != nil {
 			return RangeResult{}, err
 		}
@@ -216,32 +218,37 @@ func (r *valueReader) count(span Span, rev int64) (n int64, err error) {
 	return n, err
 }
 
-// filterAndSort applies the bounds and the sort order.
-func (r *valueReader) filterAndSort(q *Query, matches []match) ([]match, error) {
+// filterAndSort applies the bounds and the sort order. If it has to load the KeyValues, it also
+// returns those, in the same order.
+func (r *valueReader) filterAndSort(q *Query, matches []match) (sorted []match, loaded [][]byte, err error) {
 	if q.MinCreate != 0 || q.MaxCreate != 0 || q.Target == ByCreate || q.Target == ByVersion {
 		for _, m := range matches {
 			if err := r.complete(m.record); err != nil {
-				return nil, err
+				return nil, nil, err
 			}
 		}
 	}
 	if q.bounded() {
 		matches = slices.DeleteFunc(matches, func(m match) bool { return q.excludes(m.record) })
 	}
-	if q.Order == Unsorted && q.Target == ByKey || q.Order == Ascending && q.Target == ByKey {
-		return matches, nil // they were collected in this order
+	switch {
+	case q.Order == Unsorted && q.Target == ByKey || q.Order == Ascending && q.Target == ByKey: // they were collected in this order
+	case q.Target == ByValue:
+		return r.sortByValue(q.Order, matches)
+	default:
+		sortIn(q.Order, matches, compareBy(q.Target))
 	}
-	compare, err := r.compareBy(q.Target, matches)
-	if err != nil {
-		return nil, err
+	return matches, nil, nil
+}
+
+// sortIn sorts with etcd's algorithm, which is not stable. Equal items end up in the same order as in
+// etcd, because that depends only on the results of the comparisons.
+func sortIn[T any](order Order, items []T, compare func(a, b T) int) {
+	if order == Descending {
+		slices.SortFunc(items, func(a, b T) int { return compare(b, a) })
+	} else {
+		slices.SortFunc(items, compare)
 	}
-	slices.SortFunc(matches, func(a, b match) int {
-		if q.Order == Descending {
-			return compare(b, a)
-		}
-		return compare(a, b)
-	})
-	return matches, nil
 }
 
 func (q *Query) excludes(r *record) bool {
@@ -249,56 +256,92 @@ func (q *Query) excludes(r *record) bool {
 		q.MaxCreate != 0 && r.create > q.MaxCreate || q.MinCreate != 0 && r.create < q.MinCreate
 }
 
-func (r *valueReader) compareBy(target Target, matches []match) (func(a, b match) int, error) {
+// compareBy returns the comparison for a target other than ByValue.
+func compareBy(target Target) func(a, b match) int {
 	switch target {
 	case ByVersion:
-		return func(a, b match) int { return cmp.Compare(a.record.version, b.record.version) }, nil
+		return func(a, b match) int { return cmp.Compare(a.record.version, b.record.version) }
 	case ByCreate:
-		return func(a, b match) int { return cmp.Compare(a.record.create, b.record.create) }, nil
+		return func(a, b match) int { return cmp.Compare(a.record.create, b.record.create) }
 	case ByMod:
-		return func(a, b match) int { return cmp.Compare(a.record.main, b.record.main) }, nil
-	case ByValue:
-		values := make(map[*record][]byte, len(matches))
-		for _, m := range matches {
-			kv, err := r.kv(m.record)
-			if err != nil {
-				return nil, err
-			}
-			f, err := Parse(kv)
-			if err != nil {
-				return nil, err
-			}
-			values[m.record] = f.Value
-		}
-		return func(a, b match) int { return bytes.Compare(values[a.record], values[b.record]) }, nil
+		return func(a, b match) int { return cmp.Compare(a.record.main, b.record.main) }
 	default:
-		return func(a, b match) int { return cmp.Compare(a.entry.key, b.entry.key) }, nil
+		return func(a, b match) int { return cmp.Compare(a.entry.key, b.entry.key) }
 	}
 }
 
-// kvs returns the serialized KeyValues of the matches. For a KeysOnly query it builds them from the
-// index.
-func (r *valueReader) kvs(q *Query, matches []match) ([][]byte, error) {
-	if len(matches) == 0 {
-		return nil, nil
+// sortByValue returns the matches and their KeyValues in the order of their values.
+func (r *valueReader) sortByValue(order Order, matches []match) (sorted []match, loaded [][]byte, err error) {
+	kvs, err := r.loadAll(matches)
+	if err != nil {
+		return nil, nil, err
 	}
-	kvs := make([][]byte, len(matches))
-	for i, m := range matches {
-		if q.KeysOnly {
-			if err := r.complete(m.record); err != nil {
-				return nil, err
-			}
-			kvs[i] = encode(m.entry.key, m.record.create, m.record.main, m.record.version, nil, m.record.lease)
-			if err := r.charge(kvs[i]); err != nil {
-				return nil, err
-			}
-			continue
-		}
-		kv, err := r.kv(m.record)
+	type item struct {
+		head uint64 // the first bytes of the value, padded with zeros, which spare most comparisons a cache miss
+		at   int
+	}
+	items := make([]item, len(kvs))
+	values := make([][]byte, len(kvs))
+	for i, kv := range kvs {
+		f, err := Parse(kv)
 		if err != nil {
+			return nil, nil, err
+		}
+		var head [8]byte
+		copy(head[:], f.Value)
+		items[i] = item{binary.BigEndian.Uint64(head[:]), i}
+		values[i] = f.Value
+	}
+	sortIn(order, items, func(a, b item) int {
+		if a.head != b.head {
+			return cmp.Compare(a.head, b.head)
+		}
+		return bytes.Compare(values[a.at], values[b.at])
+	})
+	sorted, loaded = make([]match, len(items)), values // the values are no longer needed
+	for i, it := range items {
+		sorted[i], loaded[i] = matches[it.at], kvs[it.at]
+	}
+	return sorted, loaded, nil
+}
+
+// loadAll returns the serialized KeyValues of the matches.
+func (r *valueReader) loadAll(matches []match) (kvs [][]byte, err error) {
+	kvs = make([][]byte, len(matches))
+	for i, m := range matches {
+		if kvs[i], err = r.kv(m.record); err != nil {
 			return nil, err
 		}
-		kvs[i] = kv
+	}
+	return kvs, nil
+}
+
+// kvs returns the serialized KeyValues of the matches. For a KeysOnly query it builds them from the
+// index. Otherwise it takes them from the start of loaded, unless that is nil.
+func (r *valueReader) kvs(q *Query, matches []match, loaded [][]byte) ([][]byte, error) {
+	switch {
+	case len(matches) == 0:
+		return nil, nil
+	case q.KeysOnly:
+		return r.keysOf(matches)
+	case loaded != nil:
+		return loaded[:len(matches)], nil
+	default:
+		return r.loadAll(matches)
+	}
+}
+
+// keysOf returns the serialized KeyValues of the matches, without their values.
+func (r *valueReader) keysOf(matches []match) ([][]byte, error) {
+	kvs := make([][]byte, len(matches))
+	for i, m := range matches {
+		if err := r.complete(m.record); err != nil {
+			return nil, err
+		}
+		kvs[i] = encode(m.entry.key, m.record.create, m.record.main, m.record.version, nil, m.record.lease)
+		if err := r.charge(kvs[i]); err != nil {
+			return nil, err
+		}
 	}
 	return kvs, nil
 }
