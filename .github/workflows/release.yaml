@@ -24,8 +24,8 @@ jobs:
       - name: Check that the tag matches VERSION
         if: github.ref_type == 'tag'
         run: test "$GITHUB_REF_NAME" = "v$(cat VERSION)"
-      - run: .ci/run vulncheck
-      - run: .ci/run setup-build setup-test package
+      - run: make vulncheck
+      - run: .ci/run packages/build
       - uses: actions/upload-artifact@v4
         with:
           name: packages

@@ -31,7 +31,7 @@ const serverTimeout = 5 * time.Minute
 // or kvd, and compares the output and exit codes. Each combination has its own single-member
 // cluster. The members have the same IDs, because they advertise the same peer address.
 //
-// Starting etcdctl takes most of the time, so only the nightly run combines it with kvd. The other
+// Starting etcdctl takes most of the time, so only the long run combines it with kvd. The other
 // three combinations cover both of kvd's programs, and test/compat runs etcdctl against kvd.
 func TestKvctlMatchesEtcdctlAgainstBothServers(t *testing.T) {
 	testkit.Slow(t)
@@ -42,7 +42,7 @@ func TestKvctlMatchesEtcdctlAgainstBothServers(t *testing.T) {
 	}
 	self := testkit.Value(os.Executable())(t)
 	kvd := filepath.Join(t.TempDir(), "kvd")
-	// with the same tags as "make unit"
+	// with the same tags as "make test"
 	testkit.Output(t, "go", "build", "-tags=invariants", "-ldflags=-s -w", "-o", kvd, "../kvd")
 	for name, script := range compatScripts() {
 		t.Run(name, func(t *testing.T) {
@@ -52,7 +52,7 @@ func TestKvctlMatchesEtcdctlAgainstBothServers(t *testing.T) {
 				{name: "kvctl with etcd", binary: self, prefix: "KVCTL_", env: []string{asKvctl + "=1"}},
 				{name: "kvctl with kvd", kvd: true, binary: self, prefix: "KVCTL_", env: []string{asKvctl + "=1"}},
 			}
-			if testkit.IsNightly() {
+			if testkit.IsLong() {
 				all = append(all, &twin{name: "etcdctl with kvd", kvd: true, binary: etcdctl, prefix: "ETCDCTL_"})
 			}
 			for _, w := range all {

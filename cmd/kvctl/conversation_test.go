@@ -50,7 +50,7 @@ type result struct {
 }
 
 // TestOutputAndRequestsMatchEtcdctl compares kvctl with golden files that -update records from etcdctl.
-// The nightly run also checks that etcdctl still matches them.
+// The long run also checks that etcdctl still matches them.
 func TestOutputAndRequestsMatchEtcdctl(t *testing.T) {
 	t.Parallel()
 	etcdctl := os.Getenv("KVD_TEST_ETCDCTL")
@@ -60,7 +60,7 @@ func TestOutputAndRequestsMatchEtcdctl(t *testing.T) {
 	for _, golden := range goldens(t, "testdata/etcdctl/*.golden") {
 		t.Run(filepath.Base(golden), func(t *testing.T) {
 			t.Parallel()
-			if etcdctl != "" && (*update || testkit.IsNightly()) {
+			if etcdctl != "" && (*update || testkit.IsLong()) {
 				checkGolden(t, golden, *update, func(t *testing.T, k exchange, args []string) result {
 					return runProcess(t, k, args, etcdctl)
 				})

@@ -198,7 +198,7 @@ func TestEveryCommandPrintsJSONOrNothing(t *testing.T) {
 	dir := testkit.Value(os.MkdirTemp("", "json"))(t) //nolint:usetesting // The path of a socket must be short.
 	t.Cleanup(func() { os.RemoveAll(dir) })
 	kvd := filepath.Join(dir, "kvd")
-	testkit.Output(t, "go", "build", "-tags=invariants", "-ldflags=-s -w", "-o", kvd, "../kvd") // with the same tags as "make unit"
+	testkit.Output(t, "go", "build", "-tags=invariants", "-ldflags=-s -w", "-o", kvd, "../kvd") // with the same tags as "make test"
 	script := fmt.Sprintf("#!/bin/sh\n%s=1 exec %s \"$@\"\n", asKvctl, testkit.Value(os.Executable())(t))
 	testkit.Must(t, os.WriteFile(filepath.Join(dir, "kvctl"), []byte(script), 0o755))
 	environ := []string{"PATH=" + dir + ":" + os.Getenv("PATH"), "HOME=" + dir, "KVD_CONFIG_FILE=" + dir + "/kvd.toml"}

@@ -316,7 +316,7 @@ func TestAbandonedRecoveryIsReportedAndYieldsToARunningMember(t *testing.T) {
 	t.Parallel()
 	one, two := newStaticPair(t)
 	wantExit(t, one.recoverOffline(t), 0)
-	// kvd would take the variables of a nightly run, such as KVD_CRASH_ROUNDS, for unknown options.
+	// kvd would take the variables of a long run, such as KVD_CRASH_ROUNDS, for unknown options.
 	wrapper := filepath.Join(t.TempDir(), "kvd")
 	testkit.Must(t, os.WriteFile(wrapper, fmt.Appendf(nil, "#!/bin/sh\nexec env -i %q \"$@\"\n", testkit.Value(build())(t)), 0o700))
 	host := &support.Options{ConfigFiles: []string{one.file}, FindKvd: func() (string, error) { return wrapper, nil }}

@@ -29,7 +29,7 @@ var home string
 // build compiles kvd once for all tests, into a directory from which any user can run it.
 var build = sync.OnceValues(func() (string, error) {
 	program := filepath.Join(home, "kvd")
-	// with the same tags as "make unit"
+	// with the same tags as "make test"
 	out, err := exec.Command("go", "build", "-tags=invariants", "-ldflags=-s -w", "-o", program, ".").CombinedOutput()
 	if err != nil {
 		return "", fmt.Errorf("%w\n%s", err, out)
@@ -62,7 +62,7 @@ func flags(dir string, more ...string) []string {
 	}, more...)
 }
 
-// kvdProgram returns the path of kvd. The program is built without the race detector, so "make race"
+// kvdProgram returns the path of kvd. The program is built without the race detector, so the step unit/race
 // skips the tests that run it.
 func kvdProgram(t testing.TB) string {
 	t.Helper()

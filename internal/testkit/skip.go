@@ -22,7 +22,7 @@ const SlowReason = "it runs without -short"
 // Slow marks a test that takes seconds and starts no goroutines that faster tests do not also
 // exercise. It skips the test under "go test -short".
 //
-// "make race" passes -short, because the race detector would multiply the running time of such a
+// The step unit/race passes -short, because the race detector would multiply the running time of such a
 // test without covering more concurrency. Call Slow as the test's first statement.
 func Slow(t testing.TB) {
 	t.Helper()
@@ -31,33 +31,33 @@ func Slow(t testing.TB) {
 	}
 }
 
-// IsNightly reports whether NIGHTLY is set, as in the nightly stages of CI. Tests then run all
+// IsLong reports whether LONG is set, as by "make ci LONG=1". Tests then run all
 // their seeds and variants instead of a sample. The variable lacks the prefix KVD_, with which kvd
 // would read it as an option.
-func IsNightly() bool { return os.Getenv("NIGHTLY") != "" }
+func IsLong() bool { return os.Getenv("LONG") != "" }
 
-// Nightly marks a long test or subtest whose scenario a shorter one also covers. It skips the test
-// unless NIGHTLY is set.
-func Nightly(t testing.TB) {
+// Long marks a long test or subtest whose scenario a shorter one also covers. It skips the test
+// unless LONG is set.
+func Long(t testing.TB) {
 	t.Helper()
-	if !IsNightly() {
-		SkipExpected(t, "it runs with NIGHTLY=1")
+	if !IsLong() {
+		SkipExpected(t, "it runs with LONG=1")
 	}
 }
 
-// NightlyIf calls Nightly if the condition holds. It suits the cases of a table.
-func NightlyIf(t testing.TB, condition bool) {
+// LongIf calls Long if the condition holds. It suits the cases of a table.
+func LongIf(t testing.TB, condition bool) {
 	t.Helper()
 	if condition {
-		Nightly(t)
+		Long(t)
 	}
 }
 
-// Repetitions returns how many seeds or rounds a test runs: nightly if NIGHTLY is set, and usual
+// Repetitions returns how many seeds or rounds a test runs: long if LONG is set, and usual
 // otherwise.
-func Repetitions(usual, nightly int) int {
-	if IsNightly() {
-		return nightly
+func Repetitions(usual, long int) int {
+	if IsLong() {
+		return long
 	}
 	return usual
 }

@@ -14,7 +14,7 @@ func TestSmallFleetReceivesEveryEvent(t *testing.T) {
 	kvd := testkit.Value(newSubject(kvdName, oracle.Kvd(t).Path))(t).with("--bcrypt-cost=4")
 	for _, w := range fleetWorkloads() {
 		t.Run(w.name, func(t *testing.T) {
-			testkit.NightlyIf(t, w.name != "fleetcrash")
+			testkit.LongIf(t, w.name != "fleetcrash")
 			t.Parallel()
 			b := benchmark{dir: t.TempDir(), options: options{fleetClients: 6, fleetHistory: 1000, eventTimeout: testkit.Timeout}}
 			m := testkit.Value(b.runFleet(t.Context(), 1, kvd, w))(t)

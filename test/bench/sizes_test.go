@@ -11,7 +11,7 @@ import (
 )
 
 func TestEveryLineOfSizesIsMeasuredAtEachSize(t *testing.T) {
-	testkit.Nightly(t)
+	testkit.Long(t)
 	t.Parallel()
 	o := testkit.Value(parseOptions([]string{"-kvd", oracle.Kvd(t).Path, "-sizes", "0.001,0.002", "-duration", "100ms", "-settle", "0s"}, io.Discard))(t)
 	o.duration /= 10

@@ -57,7 +57,7 @@ func java(t *testing.T) library {
 		netty-buffer netty-codec netty-codec-http netty-codec-http2 netty-common netty-handler netty-resolver netty-transport`) {
 		jar := "/usr/share/java/" + name + ".jar"
 		if _, err := os.Stat(jar); err != nil {
-			t.Skipf("%v; stage_nightly_clients in .ci/stages lists the Debian packages", err)
+			t.Skipf("%v; .ci/setup lists the Debian packages", err)
 		}
 		jars = append(jars, jar)
 	}

@@ -20,7 +20,7 @@ func TestNoClientDoesWorseAfterALongHistory(t *testing.T) {
 	t.Run("kvd", func(t *testing.T) { resumeAfterLongHistory(t, oracle.UnderTest(t)) })
 	t.Run("etcd", func(t *testing.T) {
 		if os.Getenv("KVD_TEST_GRPC_PYTHON") == "" {
-			testkit.SkipExpected(t, `"make client-matrix" runs the control`)
+			testkit.SkipExpected(t, `"make ci SUITE=load/clients" runs the control`)
 		}
 		resumeAfterLongHistory(t, oracle.Etcd(t))
 	})

@@ -62,11 +62,11 @@ type scenario struct {
 	args      []string
 }
 
-// needMatrix skips a test outside "make client-matrix", and returns the Python that has the current grpcio.
+// needMatrix skips a test outside "make ci SUITE=load/clients", and returns the Python that has the current grpcio.
 func needMatrix(t *testing.T) (python string) {
 	python = os.Getenv("KVD_TEST_GRPC_PYTHON")
 	if python == "" {
-		testkit.SkipExpected(t, `"make client-matrix" runs it`)
+		testkit.SkipExpected(t, `"make ci SUITE=load/clients" runs it`)
 	}
 	return python
 }

@@ -105,7 +105,7 @@ func TestQuorumAlertAccountsForFaultTolerance(t *testing.T) {
 	t.Parallel()
 	var cases strings.Builder
 	tolerated := map[int]int{3: 0, 5: 1} // by cluster size, how many members may be down without an alert
-	if testkit.IsNightly() {
+	if testkit.IsLong() {
 		maps.Copy(tolerated, map[int]int{1: 0, 2: 0, 4: 0, 7: 2})
 	}
 	for members, most := range tolerated {

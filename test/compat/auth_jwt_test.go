@@ -75,7 +75,7 @@ func TestSignedTokensMatchEtcd(t *testing.T) {
 			slots <- struct{}{}
 			defer func() { <-slots }()
 			t.Run(method, func(t *testing.T) {
-				testkit.NightlyIf(t, strings.HasSuffix(method, "384") || strings.HasSuffix(method, "512"))
+				testkit.LongIf(t, strings.HasSuffix(method, "384") || strings.HasSuffix(method, "512"))
 				signedSession(t, "jwt,sign-method="+method+","+keys)
 			})
 		})

@@ -340,7 +340,7 @@ func TestAVoterAndASpareKeepTheirRolesWhenTheyRejoin(t *testing.T) {
 func TestTimeToRejoin(t *testing.T) {
 	megabytes := testkit.Number(t, "KVD_TEST_REJOIN_MB", 0)
 	if megabytes == 0 {
-		testkit.SkipExpected(t, "make rejoin-time runs it")
+		testkit.SkipExpected(t, "make ci SUITE=load/rejoin-time runs it")
 	}
 	c := startSelfHealing(t, kvdMembers(t, 3))
 	good, bad := c.Client(t, 0), c.Members[2]

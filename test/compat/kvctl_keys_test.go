@@ -119,7 +119,7 @@ func TestKeyCommandsWorkWithEveryServer(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			testkit.NightlyIf(t, name == "etcd-3.5" || name == "etcd-3.6")
+			testkit.LongIf(t, name == "etcd-3.5" || name == "etcd-3.6")
 			start := oracle.Start
 			if name == "etcd-3.4" {
 				start = oracle.Launch // It has no /readyz, so the first put waits for it.

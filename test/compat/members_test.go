@@ -18,7 +18,7 @@ import (
 
 // One session changes the membership of a cluster in every way that etcdctl
 // has. It is held by etcdctl with etcd, the reference, by kvctl with kvd, and in
-// the nightly run by etcdctl with kvd. Apart from IDs, addresses and log indexes,
+// the long run by etcdctl with kvd. Apart from IDs, addresses and log indexes,
 // the outputs are the same.
 func TestMembershipCommandsMatchEtcd(t *testing.T) {
 	t.Parallel()
@@ -64,7 +64,7 @@ func compareMemberships(t *testing.T, size int, session func(*membership)) {
 		{server: oracle.Etcd(t), client: etcdctl},
 		{server: oracle.UnderTest(t), client: kvctl},
 	}
-	if size == 1 || testkit.IsNightly() {
+	if size == 1 || testkit.IsLong() {
 		sessions = append(sessions, &membership{server: oracle.UnderTest(t), client: etcdctl})
 	}
 	var held sync.WaitGroup // they mostly wait: all at once, however few processors there are

@@ -23,7 +23,7 @@ func txnOfRequests(requests ...proto.Message) *pb.TxnRequest {
 
 // This test backs the table in "Mixed clusters with etcd 3.5 and 3.6" of the compatibility reference.
 func TestOlderEtcdDivergesOnlyAsDocumented(t *testing.T) {
-	testkit.Nightly(t)
+	testkit.Long(t)
 	t.Parallel()
 	activate := func(kind pb.AlarmType) op {
 		return maintenance("Alarm", &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: 77, Alarm: kind})

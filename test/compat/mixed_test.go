@@ -223,7 +223,7 @@ func (p *mixedPair) compareRows() {
 func TestOlderEtcdAppliesEntriesAsKvdDoes(t *testing.T) {
 	t.Parallel()
 	sequences, length := uint64(1), 300
-	if testkit.IsNightly() {
+	if testkit.IsLong() {
 		sequences, length = 6, 2000
 	}
 	for i, old := range oracle.OlderEtcds() {

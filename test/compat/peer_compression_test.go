@@ -68,7 +68,7 @@ func (m *snapshotMeter) start(t *testing.T, target string) string {
 func TestOnlyKvdGetsACompressedSnapshot(t *testing.T) {
 	t.Parallel()
 	previous := func(t testing.TB) oracle.Binary {
-		testkit.Nightly(t)
+		testkit.Long(t)
 		return oracle.Previous(t)
 	}
 	for name, c := range map[string]struct {

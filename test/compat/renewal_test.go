@@ -145,7 +145,7 @@ func TestRenewalFindsASignerAndLearnsTheEndpoints(t *testing.T) {
 }
 
 func TestRenewalWorksBesideEtcdAndThePreviousReleaseWithOnlyAParentCA(t *testing.T) {
-	testkit.Nightly(t)
+	testkit.Long(t)
 	t.Parallel()
 	current, previous := oracle.NewHost(t, "current"), oracle.NewHost(t, "previous")
 	previous.Server = oracle.Previous(t)

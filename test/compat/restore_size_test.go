@@ -121,7 +121,7 @@ func peak(t *testing.T, bin oracle.Binary, writes string, args ...string) (bytes
 // What is mapped counts, too; so a snapshot that is read whole at some point
 // takes more than its size.
 func TestRestoreOfAMillionKeysFitsIn512MiB(t *testing.T) {
-	testkit.Nightly(t)
+	testkit.Long(t)
 	t.Parallel() // only the process's own memory counts
 	const keys, limit = 1_000_000, 512 << 20
 	file := bigSnapshot(t, keys, 120)

@@ -112,7 +112,7 @@ func TestLargeCompactionMatchesEtcd(t *testing.T) {
 // A log of several segments and snapshots, of which the oldest were purged, is
 // read by the other.
 func TestKvdAndEtcdReadEachOthersWALSegments(t *testing.T) {
-	testkit.Nightly(t)
+	testkit.Long(t)
 	t.Parallel()
 	flags := []string{"--snapshot-count=30", "--snapshot-catchup-entries=10", "--max-wals=2"}
 	for _, order := range [][2]oracle.Binary{{oracle.Etcd(t), oracle.UnderTest(t)}, {oracle.UnderTest(t), oracle.Etcd(t)}} {

@@ -30,7 +30,7 @@ func archive(t *testing.T) string {
 	t.Helper()
 	path := os.Getenv("KVD_TEST_IMAGE")
 	if path == "" {
-		t.Skip(`KVD_TEST_IMAGE is not set; run "make test-image"`)
+		t.Skip(`KVD_TEST_IMAGE is not set; run "make ci SUITE=packages/image"`)
 	}
 	testkit.RequireRoot(t)
 	testkit.Need(t, "runc, skopeo, curl", "runc", "skopeo", "curl")

@@ -1,4 +1,4 @@
 // Package image tests the container image under runc, configured as kubeadm and etcd-operator
 // configure etcd's. The tests need root, and KVD_TEST_IMAGE must name the archive that "make image"
-// writes. "make test-image" runs them.
+// writes. "make ci SUITE=packages/image" runs them.
 package image

@@ -20,7 +20,7 @@ import (
 func TestRestoringDeletedKeysFitsBesideTheMemberInItsPod(t *testing.T) {
 	const keys, maxResident = 1_000_000, 256 << 20
 	if !*full {
-		testkit.SkipExpected(t, "it takes minutes; make neighbours FULL=1 runs it")
+		testkit.SkipExpected(t, "it takes minutes; make ci SUITE=load/neighbors LONG=1 runs it")
 	}
 	manifest := testkit.Read(t, "../../packaging/containers/kubernetes.yaml")
 	gib := regexp.MustCompile(`limits: \{memory: (\d+)Gi\}`).FindStringSubmatch(manifest)[1]

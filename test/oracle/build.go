@@ -45,7 +45,7 @@ func DebianEtcd(t testing.TB, version string) Binary {
 		_, err = os.Stat(path)
 	}
 	if err != nil {
-		t.Skipf(`%v; on Debian 12, "make etcd%s" downloads it`, err, digits)
+		t.Skipf(`%v; on Debian 12, "make other-etcds" downloads it`, err)
 	}
 	return Binary{Name: name, Path: path}
 }

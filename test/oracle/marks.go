@@ -8,14 +8,14 @@ import "testing"
 // the body of a top-level test.
 
 // AlsoViaProxy marks a test of the client API that must also pass with a proxy
-// in front of each kvd member. "make compat-proxy" repeats the marked tests with
-// a plain proxy, and "make compat-proxy-kept" with a caching proxy.
+// in front of each kvd member. The step compat/proxy repeats the marked tests with
+// a plain proxy, and compat/caching-proxy with a caching proxy.
 //
 // Do not mark a test that inspects the member itself, such as its metrics,
 // files, peers or TLS settings.
 func AlsoViaProxy(testing.TB) {}
 
-// AlsoViaLeasingProxy marks a test that "make compat-proxy-kept" repeats with a
+// AlsoViaLeasingProxy marks a test that the step compat/leasing-proxy repeats with a
 // leasing proxy in front of each kvd member.
 //
 // Do not mark a test that counts revisions or leases, because a leasing proxy

@@ -13,12 +13,12 @@ type OlderEtcd struct {
 	Binary func(testing.TB) Binary
 }
 
-// OlderEtcds returns the releases with which mixed clusters are tested. Outside the nightly run, the
+// OlderEtcds returns the releases with which mixed clusters are tested. Outside the long run, the
 // first one skips the test that asks for its binary.
 func OlderEtcds() []OlderEtcd {
 	return []OlderEtcd{
 		{"3.5.16", "3.5", func(t testing.TB) Binary {
-			testkit.Nightly(t)
+			testkit.Long(t)
 			return DebianEtcd(t, "3.5")
 		}},
 		{"3.5-latest", "3.5", Etcd35Latest},

@@ -83,7 +83,7 @@ func TestApplicationsSurviveRenewalAndRotation(t *testing.T) {
 func newSite(t *testing.T) *site {
 	installation := os.Getenv("KVD_TEST_APPLICATIONS")
 	if installation == "" {
-		testkit.SkipExpected(t, "make test-applications runs it")
+		testkit.SkipExpected(t, "make ci SUITE=e2e/applications runs it")
 	}
 	dir, err := os.MkdirTemp("", "kvd-applications-") //nolint:usetesting // another user must be able to enter it
 	testkit.Must(t, err)

@@ -34,7 +34,7 @@ func TestPatroniFailsOver(t *testing.T) {
 		},
 	} {
 		t.Run(how, func(t *testing.T) {
-			testkit.NightlyIf(t, how == "through a proxy")
+			testkit.LongIf(t, how == "through a proxy")
 			t.Parallel()
 			where, members := store(t)
 			const ttl = 11 // Patroni accepts less, but on a busy machine a leader would then lose its lock.

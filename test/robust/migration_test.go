@@ -355,7 +355,7 @@ func TestMigrationOfARestoredEtcd34Cluster(t *testing.T) {
 	old := etcd34(t)
 	etcdctl, err := exec.LookPath(filepath.Join(filepath.Dir(old.Path), "etcdctl-3.4"))
 	if err != nil {
-		t.Skipf(`%v; on Debian 12, "make etcdctl34" downloads it`, err)
+		t.Skipf(`%v; on Debian 12, "make other-etcds" downloads it`, err)
 	}
 	run := func(args ...string) {
 		command := exec.CommandContext(t.Context(), etcdctl, args...)

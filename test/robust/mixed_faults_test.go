@@ -33,7 +33,7 @@ const longLeaseID = 41
 // then leads while a member of each program is killed and partitioned, and sends a snapshot to the
 // other program.
 func TestMixedClusterWithOlderEtcdSurvivesKillsAndPartitions(t *testing.T) {
-	testkit.Nightly(t)
+	testkit.Long(t)
 	t.Parallel()
 	for _, old := range oracle.OlderEtcds() {
 		for kvds := 1; kvds <= 2; kvds++ {
@@ -99,7 +99,7 @@ func TestRestartedOlderEtcdRegainsItsQuorumWithASnapshot(t *testing.T) {
 	t.Parallel()
 	for _, old := range oracle.OlderEtcds() {
 		t.Run(old.Name, func(t *testing.T) {
-			testkit.NightlyIf(t, old.Name == "3.6-latest")
+			testkit.LongIf(t, old.Name == "3.6-latest")
 			c := newUsedCluster(t, old, false)
 			c.Kill(kvdMember)
 			put := func(i int) {

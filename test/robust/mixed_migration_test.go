@@ -35,7 +35,7 @@ func TestMigrationInPlaceFromEtcdAndBack(t *testing.T) {
 // An etcd cluster moves to kvd and back while clients keep working. Each member is removed and a new one is
 // added.
 func TestMigrationByReplacementFromEtcdAndBack(t *testing.T) {
-	testkit.Nightly(t)
+	testkit.Long(t)
 	t.Parallel()
 	c := oracle.StartCluster(t, binariesOf(t, "eee"), oracle.ClusterOptions{Args: frequentSnapshots})
 	l := startMixedLoad(t, c)

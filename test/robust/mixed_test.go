@@ -84,7 +84,7 @@ func TestMixedClusterAgreesAtEveryRevision(t *testing.T) {
 	t.Parallel()
 	for _, text := range []string{"eek", "ekk"} {
 		t.Run(text, func(t *testing.T) {
-			testkit.NightlyIf(t, text == "eek")
+			testkit.LongIf(t, text == "eek")
 			t.Parallel()
 			c := oracle.StartCluster(t, binariesOf(t, text), oracle.ClusterOptions{Args: frequentSnapshots})
 			l := startMixedLoad(t, c)
@@ -149,7 +149,7 @@ func TestMixedClusterSendsSnapshotsBothWays(t *testing.T) {
 	t.Parallel()
 	for _, text := range []string{"eek", "ekk"} {
 		t.Run(text, func(t *testing.T) {
-			testkit.NightlyIf(t, text == "ekk")
+			testkit.LongIf(t, text == "ekk")
 			t.Parallel()
 			c := oracle.StartCluster(t, binariesOf(t, text), oracle.ClusterOptions{Args: frequentSnapshots})
 			l := startMixedLoad(t, c)

@@ -88,7 +88,7 @@ func TestTimeToRestoreKeys(t *testing.T) {
 	const valueBytes, deleted = 10 << 10, 3000
 	keys := testkit.Number(t, "KVD_RESTORE_MIB", 0) << 20 / valueBytes
 	if keys < deleted {
-		testkit.SkipExpected(t, "make restore-time runs it")
+		testkit.SkipExpected(t, "make ci SUITE=load/restore-time runs it")
 	}
 	kvd, dir := oracle.Kvd(t), t.TempDir()
 	m := oracle.Start(t, kvd, oracle.Options{Args: []string{"--backup=file://" + dir, "--backup-verify=false", "--quota-backend-bytes=8589934592"}})

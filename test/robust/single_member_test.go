@@ -37,7 +37,7 @@ func TestSingleMemberSurvivesKills(t *testing.T) {
 func TestSoakSingleMember(t *testing.T) {
 	limit, err := time.ParseDuration(os.Getenv("KVD_ROBUST_SOAK"))
 	if err != nil {
-		testkit.SkipExpected(t, "make soak runs it")
+		testkit.SkipExpected(t, "make ci SUITE=load/soak runs it")
 	}
 	for end := time.Now().Add(limit); time.Now().Before(end) && !t.Failed(); {
 		c := newCluster(t, oracle.ClusterOptions{Size: 1, Args: []string{"--snapshot-count=500", "--snapshot-catchup-entries=200"}})

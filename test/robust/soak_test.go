@@ -18,7 +18,7 @@ const epoch = time.Minute
 func TestSoak(t *testing.T) {
 	text := os.Getenv("KVD_ROBUST_SOAK")
 	if text == "" {
-		testkit.SkipExpected(t, "make soak runs it")
+		testkit.SkipExpected(t, "make ci SUITE=load/soak runs it")
 	}
 	limit, err := time.ParseDuration(text)
 	if err != nil {

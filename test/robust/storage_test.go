@@ -36,7 +36,7 @@ func TestClusterSurvivesTheDiskFailureOfOneMember(t *testing.T) {
 	} {
 		for _, leads := range []bool{false, true} {
 			t.Run(fmt.Sprintf("%s, leader %t", name, leads), func(t *testing.T) {
-				testkit.NightlyIf(t, leads == (name == "it is full"))
+				testkit.LongIf(t, leads == (name == "it is full"))
 				t.Parallel()
 				d := make(t)
 				c := newCluster(t, oracle.ClusterOptions{Size: 3, Member: func(i int, o *oracle.Options) {

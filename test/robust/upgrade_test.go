@@ -167,7 +167,7 @@ func TestVersionChangesDuringAMemberRejoin(t *testing.T) {
 		{thisVersion, previousRelease, thisVersion},
 	} {
 		t.Run(fmt.Sprintf("%s to %s with the command of %s", test.from, test.to, test.command), func(t *testing.T) {
-			testkit.NightlyIf(t, test.command != thisVersion)
+			testkit.LongIf(t, test.command != thisVersion)
 			t.Parallel()
 			u := startUpgrade(t, test.from)
 			first, second, host := u.Members[0], u.Members[1], u.Members[2]
@@ -199,7 +199,7 @@ func TestVersionChangesBetweenTheStepsOfAnAutoRejoin(t *testing.T) {
 		"downgrade after the replacement": {oldHelpers, oldHost, allOld},
 	} {
 		t.Run(name, func(t *testing.T) {
-			testkit.NightlyIf(t, strings.HasSuffix(name, "after the replacement"))
+			testkit.LongIf(t, strings.HasSuffix(name, "after the replacement"))
 			t.Parallel()
 			u := startUpgrade(t, test.intent.helpers, "--auto-rejoin")
 			helpers, host := u.Members[:2], u.Members[2]
@@ -249,7 +249,7 @@ func TestAutopilotFinishesTheReplacementOfAnotherVersion(t *testing.T) {
 	t.Parallel()
 	for from, to := range map[string]string{previousRelease: thisVersion, thisVersion: previousRelease} {
 		t.Run(from+" to "+to, func(t *testing.T) {
-			testkit.NightlyIf(t, from == thisVersion)
+			testkit.LongIf(t, from == thisVersion)
 			t.Parallel()
 			u := startUpgrade(t, from, "--autopilot", "--dead-after="+shortDeadAfter)
 			first, second := u.Members[0], u.Members[1]

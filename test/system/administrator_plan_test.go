@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-// ciSeeds are the fixed seeds. Between them, they use every action. Only the nightly run goes beyond the first.
+// ciSeeds are the fixed seeds. Between them, they use every action. Only the long run goes beyond the first.
 var ciSeeds = []uint64{928, 3274, 5751}
 
 // randomActions is the number of actions in a plan before those that undo the damage.

@@ -32,7 +32,7 @@ func TestRandomAdminActionsNeverServeWrongData(t *testing.T) {
 	}
 	for i, seed := range seeds {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
-			testkit.NightlyIf(t, i > 0)
+			testkit.LongIf(t, i > 0)
 			t.Parallel()
 			initial, plan := newPlan(seed)
 			t.Logf("KVD_TEST_SEED=%d: %s", seed, describePlan(initial, plan))

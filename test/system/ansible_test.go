@@ -119,7 +119,7 @@ func TestDocumentedPlaybookIsIdempotent(t *testing.T) {
 		}
 	})
 	hosts.step("a changed template restarts the members", func() {
-		testkit.Nightly(one.t)
+		testkit.Long(one.t)
 		before := states(process)
 		play(0, "--extra-vars=kvd_retention=2h")
 		for i, after := range states(process) {
@@ -129,12 +129,12 @@ func TestDocumentedPlaybookIsIdempotent(t *testing.T) {
 		}
 	})
 	hosts.step("an invalid template is not written", func() {
-		testkit.Nightly(one.t)
+		testkit.Long(one.t)
 		testkit.Contains(one.t, play(2, "--extra-vars=kvd_retention=typo"), "failed to validate")
 		one.expectNot("cat /etc/kvd/kvd.toml", "typo")
 	})
 	hosts.step("a limited run adds the reinstalled first host", func() {
-		testkit.Nightly(one.t)
+		testkit.Long(one.t)
 		one.waitFor("kvctl status | grep '^can sign'", ", ")
 		one.run("systemctl stop kvd && rm -r /var/lib/kvd/* /etc/kvd/kvd.toml.d")
 		three.waitFor("kvctl status --command-timeout=2s", "2 of 3 voters")

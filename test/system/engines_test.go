@@ -36,7 +36,7 @@ func newEngineHost(t *testing.T, d debian, packages ...string) engineHost {
 	t.Helper()
 	kubernetes := os.Getenv("KVD_TEST_KUBERNETES")
 	if kubernetes == "" {
-		testkit.SkipExpected(t, "it needs container engines; make test-engines runs it")
+		testkit.SkipExpected(t, "it needs container engines; make ci SUITE=hosts/engines runs it")
 	}
 	t.Setenv("SYSTEMD_NSPAWN_API_VFS_WRITABLE", "network") // The engines enable forwarding in the host's namespace.
 	args := []string{

@@ -145,7 +145,7 @@ func collect() (packages, error) {
 			return p, err
 		}
 		if len(found) != 1 {
-			return p, fmt.Errorf("%d files are %s; make test-system builds them", len(found), c.from)
+			return p, fmt.Errorf("%d files are %s; make ci SUITE=hosts/system builds them", len(found), c.from)
 		}
 		b, err := os.ReadFile(found[0])
 		if err != nil {
@@ -172,7 +172,7 @@ var withHosts = flag.Bool("hosts", false, "run the tests that boot hosts, and no
 
 func TestMain(m *testing.M) {
 	if os.Getenv("KVD_TEST_PACKAGES") == "" {
-		fmt.Println("system: skipped; make test-packages and make test-system run these tests")
+		fmt.Println("system: skipped; the suites packages and hosts of make ci run these tests")
 		return
 	}
 	os.Exit(runAll(m))
@@ -217,7 +217,7 @@ func hostTree(t testing.TB, d debian) string {
 func needHosts(t testing.TB) {
 	t.Helper()
 	if !*withHosts {
-		testkit.SkipExpected(t, "it boots hosts; make test-system runs it")
+		testkit.SkipExpected(t, "it boots hosts; make ci SUITE=hosts/system runs it")
 	}
 }
 

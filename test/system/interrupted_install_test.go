@@ -8,7 +8,7 @@ import (
 
 // TestInterruptedInstallationCanBeCompleted kills it at several points.
 func TestInterruptedInstallationCanBeCompleted(t *testing.T) {
-	testkit.Nightly(t)
+	testkit.Long(t)
 	t.Parallel()
 	p := fixtures(t)
 	h := newHost(t, "cutshort")

@@ -13,7 +13,7 @@ import (
 func TestExpiredCertificateFilesAreReplacedAsDocumented(t *testing.T) {
 	t.Parallel()
 	needHosts(t)
-	testkit.Nightly(t)
+	testkit.Long(t)
 	const (
 		newKey = "openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes "
 		files  = `cert-file = "/etc/kvd/member.crt"

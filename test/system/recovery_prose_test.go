@@ -16,7 +16,7 @@ import (
 func TestRecoveriesInProseWorkAsDocumented(t *testing.T) {
 	t.Parallel()
 	needHosts(t)
-	testkit.Nightly(t)
+	testkit.Long(t)
 	book := readRunbook(t)
 	for _, c := range []struct {
 		kind   clusterKind
@@ -38,7 +38,7 @@ func TestRecoveriesInProseWorkAsDocumented(t *testing.T) {
 func TestASingleMemberRecoversAsDocumented(t *testing.T) {
 	t.Parallel()
 	needHosts(t)
-	testkit.Nightly(t)
+	testkit.Long(t)
 	h := newHostIn(t, "host1", oracle.NewNetwork(t).Join("host1", "host0", "10.0.0.1").Name)
 	h.installAndRun("systemctl enable --now kvd")
 	h.run("kvctl put greeting hello")

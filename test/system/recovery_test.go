@@ -12,7 +12,7 @@ import (
 )
 
 // TestEveryRecoveryWorksAsDocumented causes each failure in docs/guides/disaster-recovery.md
-// and runs the documented commands. The nightly run uses all four setups, and also checks that the
+// and runs the documented commands. The long run uses all four setups, and also checks that the
 // guide has no other commands.
 func TestEveryRecoveryWorksAsDocumented(t *testing.T) {
 	t.Parallel()
@@ -27,7 +27,7 @@ func TestEveryRecoveryWorksAsDocumented(t *testing.T) {
 	for kind, losses := range map[clusterKind]func(*site){builtinCA: lossesWithBuiltInCA, staticConfig: lossesWithManualSetup} {
 		for suffix, sockets := range map[string]bool{"": false, " and sockets": true} {
 			t.Run(string(kind)+suffix, func(t *testing.T) {
-				testkit.NightlyIf(t, sockets == (kind == builtinCA))
+				testkit.LongIf(t, sockets == (kind == builtinCA))
 				ran++
 				t.Parallel()
 				losses(newSite(t, book, kind, sockets))

@@ -19,7 +19,7 @@ func TestRenewalUnitKeepsTheFilesReadableAndRepeatsAFailedReload(t *testing.T) {
 	for _, d := range debians {
 		t.Run(d.name, func(t *testing.T) {
 			if d.name != debian12.name {
-				testkit.Nightly(t)
+				testkit.Long(t)
 			}
 			t.Parallel()
 			h := d.newHost(t, "renewal")
@@ -96,7 +96,7 @@ while True:
 
 // The test follows docs/guides/applications.md, with certificates that live for a minute.
 func TestApplicationsOutliveTheirCertificatesAndTheHosts(t *testing.T) {
-	testkit.Nightly(t)
+	testkit.Long(t)
 	const lifetime = time.Minute
 	p, net := fixtures(t), oracle.NewNetwork(t)
 	guide := strings.ReplaceAll(testkit.Read(t, "../../docs/guides/applications.md"), "\n   ", "\n") // Its steps are indented.

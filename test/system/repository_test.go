@@ -90,7 +90,7 @@ func TestHostsInstallFromARepository(t *testing.T) {
 	r.add("system", filepath.Join(r.home, "key.asc"))
 
 	t.Run("apt", func(t *testing.T) {
-		testkit.Nightly(t)
+		testkit.Long(t)
 		h := newHost(t, "apt")
 		h.run("rm /etc/apt/sources.list") // there is no network
 		h.write("/root/block", strings.ReplaceAll(blocks(t, withRepository)[0], published, "file:///packages/repository"))

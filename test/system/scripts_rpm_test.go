@@ -120,7 +120,7 @@ cut_everywhere
 // TestTheRPMRunsItsScripts installs, upgrades and removes the package with rpm. The host runs Debian, so rpm
 // skips the dependency check.
 func TestTheRPMRunsItsScripts(t *testing.T) {
-	testkit.Nightly(t)
+	testkit.Long(t)
 	t.Parallel()
 	p := fixtures(t)
 	h := newHost(t, "rpm")

@@ -23,7 +23,7 @@ const scriptTimeout = 10 * time.Minute
 func packageDir(t *testing.T) string {
 	t.Helper()
 	if *withHosts {
-		testkit.SkipExpected(t, "it boots no host; make test-packages runs it")
+		testkit.SkipExpected(t, "it boots no host; make ci SUITE=packages/scripts runs it")
 	}
 	return testkit.Value(filepath.Abs(os.Getenv("KVD_TEST_PACKAGES")))(t)
 }

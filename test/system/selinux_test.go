@@ -66,7 +66,7 @@ func newGuest(t *testing.T) *host {
 
 func TestEveryUnitRunsUnderEnforcingSELinux(t *testing.T) {
 	if os.Getenv("KVD_TEST_SELINUX") == "" {
-		testkit.SkipExpected(t, "it emulates a machine; make test-selinux runs it")
+		testkit.SkipExpected(t, "it emulates a machine; make ci SUITE=hosts/selinux runs it")
 	}
 	h := newGuest(t)
 	h.expect("getenforce", "Enforcing")

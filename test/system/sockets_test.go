@@ -7,12 +7,12 @@ import (
 	"kvd/internal/testkit"
 )
 
-// onEachDebian runs a test on a host of the usual release, and in the nightly run on each release.
+// onEachDebian runs a test on a host of the usual release, and in the long run on each release.
 func onEachDebian(t *testing.T, name string, usual debian, test func(h *host)) {
 	t.Helper()
 	for _, d := range debians {
 		t.Run(d.name, func(t *testing.T) {
-			testkit.NightlyIf(t, d.name != usual.name)
+			testkit.LongIf(t, d.name != usual.name)
 			t.Parallel()
 			h := d.newHost(t, name+d.systemd)
 			h.expect("systemctl --version", "systemd "+d.systemd)

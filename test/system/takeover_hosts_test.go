@@ -84,11 +84,11 @@ func (c *etcdCluster) start(config clientv3.Config) {
 	c.load = startLoad(c.test(), c.clientNamespace, config)
 }
 
-// measureEtcdPause measures a rolling restart of etcd as the control for expectNoPause, in the nightly
+// measureEtcdPause measures a rolling restart of etcd as the control for expectNoPause, in the long
 // run only. Call it before starting services that a restart of etcd would disturb.
 func (c *etcdCluster) measureEtcdPause() {
 	c.test().Helper()
-	if !testkit.IsNightly() {
+	if !testkit.IsLong() {
 		return
 	}
 	c.load.etcdPause = c.load.measurePause(c.test(), "rolling restart of etcd", func() {

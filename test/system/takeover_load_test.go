@@ -20,7 +20,7 @@ import (
 const (
 	// outagePause is a pause in writes that no busy machine explains.
 	outagePause = 30 * time.Second
-	// In the nightly run, a takeover or rollback may pause writes for twice as long as a restart of etcd
+	// In the long run, a takeover or rollback may pause writes for twice as long as a restart of etcd
 	// does, plus pauseMargin. The margin allows for writes that a leadership transfer drops.
 	pauseMargin = 2 * time.Second
 	// electionPause is the shortest pause of an election with a timeout of 5 s and heartbeats of up to 1 s.
@@ -108,13 +108,13 @@ func (l *load) waitForWrite(t *testing.T) int {
 	return next
 }
 
-// expectNoPause runs do, which must cause no outage. The nightly run compares the longest
+// expectNoPause runs do, which must cause no outage. The long run compares the longest
 // pause with etcd's, so there the test must not be parallel.
 func (l *load) expectNoPause(t *testing.T, what string, do func()) {
 	t.Helper()
 	pause := l.measurePause(t, what, do)
 	limit := outagePause
-	if testkit.IsNightly() {
+	if testkit.IsLong() {
 		limit = min(2*l.etcdPause+pauseMargin, electionPause)
 	}
 	if pause >= limit {

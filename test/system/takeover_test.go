@@ -102,7 +102,7 @@ test "$(/usr/bin/etcdctl member list | grep -c ', started, kvd[123], ')" = 3
 
 // TestTakeoverOfDebianPackage moves Debian 13's etcd 3.5 to kvd and back, and then to kvd for good.
 func TestTakeoverOfDebianPackage(t *testing.T) {
-	if !testkit.IsNightly() { // See expectNoPause.
+	if !testkit.IsLong() { // See expectNoPause.
 		t.Parallel()
 	}
 	c := newPackagedCluster(t, debian13, "3.5.")
@@ -336,7 +336,7 @@ mkdir -m 0700 /var/lib/etcd`)
 
 // TestTakeoverOfKubesprayUnit moves etcd 3.6 with mutual TLS to kvd and back, with failures on the way.
 func TestTakeoverOfKubesprayUnit(t *testing.T) {
-	testkit.Nightly(t)
+	testkit.Long(t)
 	c := newKubesprayCluster(t)
 	c.measureEtcdPause()
 	all := c.hostGroup
@@ -473,7 +473,7 @@ func (h *host) keepsPatroniLeader(do func()) {
 // and back while Patroni runs on the first host. Like autobase, it uses the upstream build of etcd.
 // Debian's build encodes errors in a way that Patroni 4.0 does not recognize.
 func TestTakeoverOfShellUnitKeepsPatroniLeader(t *testing.T) {
-	testkit.Nightly(t)
+	testkit.Long(t)
 	patroni := debian13.download(t, "patroni", "python3-etcd", "postgresql-17")
 	c := newEtcdCluster(t, debian13, "--bind-ro="+oracle.Etcd35Latest(t).Path+":/etcd", "--bind-ro="+patroni+":/patroni")
 	all := c.hostGroup
@@ -539,7 +539,7 @@ func TestTakeoverOfEtcd34IsOffline(t *testing.T) {
 		one.expectUnchanged(func() { one.expectTakeoverFailure(flags, "--offline", "nothing was changed") })
 	})
 	c.step("an abort after the first round returns every host to etcd", func() {
-		testkit.Nightly(one.t)
+		testkit.Long(one.t)
 		one.expectUnchanged(func() { one.expect("kvd takeover --offline --dry-run", "requires a login", "use_proxies") })
 		for _, h := range all {
 			h.run("kvd takeover --offline " + flags)
@@ -607,7 +607,7 @@ func TestTakeoverOfEtcd34IsOffline(t *testing.T) {
 		}
 	})
 	c.step("the restored cluster can be taken over again", func() {
-		testkit.Nightly(one.t)
+		testkit.Long(one.t)
 		for _, h := range all {
 			h.waitFor("curl -fsS http://127.0.0.1:2379/version", `"etcdcluster":"3.4.`)
 		}

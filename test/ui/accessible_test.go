@@ -70,10 +70,10 @@ func (b *tab) checkAccessible(name string) {
 // axeCore is the npm package of the accessibility checker.
 const axeCore = "axe-core@4.10.3"
 
-// runAxe checks the view with axe-core in the nightly run.
+// runAxe checks the view with axe-core in the long run.
 func (b *tab) runAxe(name string) {
 	b.t.Helper()
-	if !testkit.IsNightly() {
+	if !testkit.IsLong() {
 		return
 	}
 	if b.eval(`'axe' in window`) != "true" {

@@ -108,7 +108,7 @@ func TestEveryViewWorksOnACompactedStore(t *testing.T) {
 }
 
 func TestEveryViewWorksOnARestoredStore(t *testing.T) {
-	testkit.Nightly(t)
+	testkit.Long(t)
 	t.Parallel()
 	b := newTab(t)
 	original, dir := start(t), t.TempDir()

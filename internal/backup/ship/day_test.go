@@ -23,13 +23,13 @@ import (
 
 // TestKubernetesLoadTakesLittleSpace runs a member and its sender, in simulated time, under the load of a
 // Kubernetes cluster with 100 nodes and 3,000 pods. It compares the size of the backup with the
-// amount of data written. It simulates a quarter of an hour. The nightly run simulates a whole
+// amount of data written. It simulates a quarter of an hour. The long run simulates a whole
 // day, which takes three minutes of CPU time.
 func TestKubernetesLoadTakesLittleSpace(t *testing.T) {
 	testkit.Slow(t)
 	t.Parallel()
 	hours := 0.25
-	if testkit.IsNightly() {
+	if testkit.IsLong() {
 		hours = 24
 	}
 	synctest.Test(t, func(t *testing.T) {

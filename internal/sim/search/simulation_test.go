@@ -15,7 +15,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-// These tests build the simulator, which takes minutes. "make sim-test" runs them.
+// These tests build the simulator, which takes minutes. "make ci SUITE=sim/self" runs them.
 
 func build(t *testing.T, pkg string) (binary string) {
 	binary = filepath.Join(t.TempDir(), "simulator")

@@ -5,6 +5,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"flag"
@@ -33,7 +34,8 @@ func main() {
 	plans := flag.String("plan", "", "run this stored plan, or all in this directory; seeds then select only the schedule")
 	etcd := flag.String("etcd", "", `generate plans with etcd: "compare" plays each against both programs, and "mixed" mixes the members`)
 	verbose := flag.Bool("verbose", false, "add the members' logs to timelines")
-	binary := flag.String("binary", "bin/sim/cluster", "where to put the simulator; the shrunk plan of a failure goes beside it")
+	binary := flag.String("binary", "bin/sim/cluster", "where to put the simulator")
+	flag.StringVar(&s.Dir, "failures", "", "where to put the plans that fail; the default is beside the simulator")
 	flag.Parse()
 	generators := map[string]func(uint64) plan.Plan{"": plan.Generate, "compare": plan.GenerateComparison, "mixed": plan.GenerateMixed}
 	s.Generate = generators[*etcd]
@@ -56,7 +58,7 @@ func run(s *search.Search, binary, plans string, verbose bool) (err error) {
 			return err
 		}
 	}
-	s.Dir = filepath.Dir(binary)
+	s.Dir = cmp.Or(s.Dir, filepath.Dir(binary))
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
 	defer stop()
 	fmt.Println("Building the simulator. The first build takes a few minutes.")

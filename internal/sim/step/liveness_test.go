@@ -68,7 +68,7 @@ func TestClientsMakeProgressUnderEveryFault(t *testing.T) {
 		for _, target := range []string{"leader", "follower", "all"} {
 			run := &livenessRun{fault: f, target: target, random: rand.New(rand.NewPCG(random.Uint64(), 0))}
 			t.Run(f.name+"/"+target, func(t *testing.T) {
-				testkit.NightlyIf(t, target != "leader")
+				testkit.LongIf(t, target != "leader")
 				t.Parallel()
 				synctest.Test(t, run.run)
 			})

@@ -124,7 +124,7 @@ func TestInjectedBugsAreFound(t *testing.T) {
 		"reads that do not ask":             {staleReads, "not linearizable"},
 		"leases ended by who leads no more": {staleDeadlines, "early"},
 	} {
-		if c.bug != lyingDisks && !testkit.IsNightly() {
+		if c.bug != lyingDisks && !testkit.IsLong() {
 			continue
 		}
 		found := false

@@ -26,20 +26,13 @@ const (
 // Run passes args to "go test". It prints what that command prints, plus a line for each slow test.
 // It ends with a summary of the failures, whose messages are hard to find among the members' logs.
 //
-// The first argument may be one of these options:
+// The arguments may begin with these options, in this order:
 //
 //	-allow-skips      list the unexpected skips instead of failing
 //	-list-slow=FILE   write the package and name of each top-level test that testkit.Slow has skipped in whole or in part
 func Run(args []string, out io.Writer) error {
-	var option string
-	if len(args) > 0 {
-		option = args[0]
-	}
-	allowsSkips := option == "-allow-skips"
-	slowFile, listsSlow := strings.CutPrefix(option, "-list-slow=")
-	if allowsSkips || listsSlow {
-		args = args[1:]
-	}
+	_, allowsSkips, args := cutOption(args, "-allow-skips")
+	slowFile, listsSlow, args := cutOption(args, "-list-slow=")
 	cmd := exec.Command("go", append([]string{"test", "-json"}, args...)...)
 	cmd.Stderr = os.Stderr
 	events, err := cmd.StdoutPipe()
@@ -63,6 +56,14 @@ func Run(args []string, out io.Writer) error {
 		writeErr = os.WriteFile(slowFile, []byte(strings.Join(slices.Compact(r.slow), "")), 0o644)
 	}
 	return errors.Join(readErr, writeErr, cmd.Wait(), r.check())
+}
+
+// cutOption removes the first argument if it begins with prefix, and returns the rest of that argument.
+func cutOption(args []string, prefix string) (value string, found bool, rest []string) {
+	if len(args) == 0 || !strings.HasPrefix(args[0], prefix) {
+		return "", false, args
+	}
+	return args[0][len(prefix):], true, args[1:]
 }
 
 // An event is a line of the output of "go test -json".
@@ -210,7 +211,7 @@ var logLine = regexp.MustCompile(`\.go:\d+: (.+)`)
 func (r *report) check() error {
 	if len(r.skipped) > 0 {
 		return fmt.Errorf("unexpected skips:\n%sProvide what these tests need. "+
-			"If a test belongs to another stage, skip it with testkit.SkipExpected", strings.Join(r.skipped, ""))
+			"If a test belongs to another step, skip it with testkit.SkipExpected", strings.Join(r.skipped, ""))
 	}
 	if r.passed == 0 {
 		return errors.New("no test passed")

@@ -46,7 +46,8 @@ func TestAllowedSkipsAreListedAndFailuresStillFail(t *testing.T) {
 // This test is not marked slow, because the full run finds the slow tests in this way.
 func TestOnlyTheTestsThatShortSkipsAreListedAsSlow(t *testing.T) {
 	list := filepath.Join(t.TempDir(), "slow")
-	testkit.Must(t, Run([]string{"-list-slow=" + list, "-vet=off", "-short", "-run", "Pass|Expected|Slow", "./testdata/fixture"}, io.Discard))
+	args := []string{"-allow-skips", "-list-slow=" + list, "-vet=off", "-short", "-run", "Pass|Expected|Slow", "./testdata/fixture"}
+	testkit.Must(t, Run(args, io.Discard))
 	if got, want := testkit.Read(t, list), "kvd/internal/testkit/gotest/testdata/fixture TestSlowCases\n"; got != want {
 		t.Errorf("the list is %q, want %q", got, want)
 	}

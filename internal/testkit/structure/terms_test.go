@@ -44,8 +44,8 @@ var retiredTerms = map[string]string{
 var keptTexts = []string{
 	// Existing configuration files contain this comment, and kvd looks for it.
 	"without its data this member founds no other one",
-	// These are commands.
-	"cluster invitations", "make neighbours",
+	// This is a command.
+	"cluster invitations",
 	// This is a field in a JSON schema.
 	"proven?: time",
 }

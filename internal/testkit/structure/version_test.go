@@ -32,6 +32,14 @@ func TestAReleasedVersionNamesOneProduct(t *testing.T) {
 	testkit.Must(t, err)
 }
 
+func TestAReleaseIsTestedBesideThePreviousOne(t *testing.T) {
+	err := checkPrevious(t, "../../..")
+	if errors.Is(err, errNoHistory) {
+		t.Skip(err)
+	}
+	testkit.Must(t, err)
+}
+
 func readVersion(t *testing.T, root string) string {
 	return strings.TrimSpace(testkit.Read(t, filepath.Join(root, "VERSION")))
 }
@@ -109,6 +117,28 @@ func checkHistory(t *testing.T, root string) error {
 	return nil
 }
 
+// checkPrevious requires of a version without -dev that no other release follows the commit PREVIOUS of the Makefile.
+func checkPrevious(t *testing.T, root string) error {
+	version := readVersion(t, root)
+	if strings.HasSuffix(version, "-dev") {
+		return nil
+	}
+	git, err := gitIn(t, root)
+	if err != nil {
+		return err
+	}
+	previous := regexp.MustCompile(`(?m)^PREVIOUS := (\w+)$`).FindStringSubmatch(testkit.Read(t, filepath.Join(root, "Makefile")))
+	if previous == nil {
+		return errors.New("the Makefile does not set PREVIOUS")
+	}
+	for _, commit := range strings.Fields(git("rev-list", previous[1]+"..HEAD", "--", "VERSION")) {
+		if set := git("show", commit+":VERSION"); set != version && !strings.HasSuffix(set, "-dev") {
+			return fmt.Errorf("PREVIOUS in the Makefile is older than %.8s, which released %s", commit, set)
+		}
+	}
+	return nil
+}
+
 func TestChangelogCheckRejectsAnotherVersionOrState(t *testing.T) {
 	for _, c := range []struct {
 		version, heading string
@@ -163,6 +193,21 @@ func TestHistoryCheckFollowsTheReleaseProcedure(t *testing.T) {
 	} {
 		testkit.Output(t, "sh", "-ec", defineCommit+step.script)
 		if err := checkHistory(t, "."); !strings.Contains(fmt.Sprint(err), step.err) {
+			t.Errorf("after %q: got the error %v, want %q", step.script, err, step.err)
+		}
+	}
+}
+
+func TestPreviousMustAdvanceWithEachRelease(t *testing.T) {
+	testkit.Slow(t)
+	enterScratchDirectory(t)
+	for _, step := range []struct{ script, err string }{
+		{`git init; echo 1.0.0 >VERSION; commit; echo "PREVIOUS := $(git rev-parse HEAD)" >Makefile; echo 1.1.0 >VERSION`, "<nil>"},
+		{"commit; echo 1.2.0-dev >VERSION", "<nil>"},
+		{"echo 1.2.0 >VERSION", "PREVIOUS in the Makefile is older"},
+	} {
+		testkit.Output(t, "sh", "-ec", defineCommit+step.script)
+		if err := checkPrevious(t, "."); !strings.Contains(fmt.Sprint(err), step.err) {
 			t.Errorf("after %q: got the error %v, want %q", step.script, err, step.err)
 		}
 	}

@@ -2,7 +2,7 @@
 // It retries as docs/guides/clients.md advises, and exits if a write fails for 30 seconds.
 const fs = require('node:fs');
 const { setTimeout: sleep } = require('node:timers/promises');
-// @ts-expect-error The package is installed by "make test-applications".
+// @ts-expect-error The package is installed by "make ci SUITE=e2e/applications".
 const { Etcd3 } = require('etcd3');
 
 const client = new Etcd3({

@@ -1,5 +1,5 @@
 // ESLint's recommended rules for the web UI, which runs in a browser, and for
-// all other JavaScript, which runs in Node.js. "make lint-js" applies them.
+// all other JavaScript, which runs in Node.js. tools/lint/javascript applies them.
 import js from '@eslint/js';
 import globals from 'globals';
 
