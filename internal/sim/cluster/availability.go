@@ -103,12 +103,19 @@ func (m *meter) observeMembers() {
 	}
 }
 
-// countBrokenLink counts the situation in which a disk is very slow, and another leader would reach both the leader and a member.
+// countBrokenLink counts the known situations in which another leader would reach both the leader and a member.
 func (m *meter) countBrokenLink(leader, unreached *host) {
 	reachesBoth := func(h *host) bool { return m.canCommunicate(h, leader) && m.canCommunicate(h, unreached) }
 	isVerySlow := func(h *host) bool { return h.walDisk().Latency > time.Second }
 	if slices.ContainsFunc(m.hosts, reachesBoth) && slices.ContainsFunc(m.hosts, isVerySlow) {
 		m.count(plan.SlowClusterLacksLink)
+	}
+	lostElectionAtStart := func(h *host) bool {
+		started := h.service.startedAt
+		return reachesBoth(h) && started > max(leader.service.readyAt, unreached.service.readyAt) && started < leader.service.ledSince
+	}
+	if slices.ContainsFunc(m.hosts, lostElectionAtStart) {
+		m.count(plan.RestartedHasLink)
 	}
 }
 

@@ -200,6 +200,7 @@ const (
 // Result.Counts. No check passes because of one.
 const (
 	SlowClusterLacksLink = "syncs take over a second, and the leader lacks a link that another member has"
+	RestartedHasLink     = "a restarted member has lost the election to a leader that lacks one of its links"
 	LinksLosePackets     = "links lose packets"
 	SnapshotCannotDial   = "a member needs a snapshot, and new connections fail"
 	LearnersAreAmbiguous = "autopilot cannot tell which learner belongs to a lost voter"

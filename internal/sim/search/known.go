@@ -23,6 +23,7 @@ func knownFaults() []knownFault {
 	const timesOut = "^" + string(plan.FalselyHealthy) + ": .*(a leader|does not respond).*"
 	return []knownFault{
 		{"Slow disks with a broken link", badLeader, []string{plan.SlowClusterLacksLink}},
+		{"A restart beside a broken link", badLeader, []string{plan.RestartedHasLink}},
 		{"Snapshot without new connections", stalls + plan.SnapshotCannotDial, nil},
 		{"Healthy despite packet loss", timesOut + plan.LinksLosePackets, nil},
 		{"Old members after an address change", "^" + string(plan.SecondCluster) + ": .*" + plan.SurvivorHasMoved, nil},
