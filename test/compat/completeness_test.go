@@ -127,10 +127,10 @@ func TestEveryEtcdFlagIsAccepted(t *testing.T) {
 		t.Fatalf("etcd's help names only %d flags", len(flags))
 	}
 	page := testkit.Value(os.ReadFile("../../docs/reference/configuration.md"))(t)
-	differences := testkit.Value(os.ReadFile("../../docs/reference/compatibility.md"))(t)
+	differences := testkit.Value(os.ReadFile("DIFFERENCES.md"))(t)
 	for _, f := range flags {
 		if !bytes.Contains(differences, []byte("`"+f+"`")) {
-			t.Errorf("--%s is not in docs/reference/compatibility.md", f)
+			t.Errorf("--%s is not in DIFFERENCES.md", f)
 		}
 		if f == "config-file" || f == "version" || f == "help" {
 			continue // they make kvd exit before it parses other flags
@@ -161,10 +161,10 @@ func unknownFlag(path, flag string) bool {
 	return bytes.Contains(out, []byte("flag provided but not defined"))
 }
 
-// TestReferenceListsEveryRPCAndGatewayPath looks for every RPC in the compatibility reference,
+// TestReferenceListsEveryRPCAndGatewayPath looks for every RPC in DIFFERENCES.md,
 // and for every path of the JSON gateway in the list of HTTP endpoints.
 func TestReferenceListsEveryRPCAndGatewayPath(t *testing.T) {
-	page := testkit.Value(os.ReadFile("../../docs/reference/compatibility.md"))(t)
+	page := testkit.Value(os.ReadFile("DIFFERENCES.md"))(t)
 	endpoints := testkit.Value(os.ReadFile("../../docs/reference/http-endpoints.md"))(t)
 	for _, path := range gatewayPaths(t) {
 		if !bytes.Contains(endpoints, []byte("`"+path+"`")) {
