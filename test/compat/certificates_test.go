@@ -173,7 +173,7 @@ func TestCertificatesAreListedAndSelectedByStateAsDocumented(t *testing.T) {
 		}
 	}
 
-	_, recipe, _ := strings.Cut(testkit.Read(t, "../../docs/reference/certificates.md"), "```sh\nkvctl cluster certificates")
+	_, recipe, _ := strings.Cut(testkit.Read(t, "../../docs/guides/built-in-ca.md"), "```sh\nkvctl cluster certificates")
 	recipe, _, _ = strings.Cut(recipe, "```")
 	got := testkit.Output(t, "sh", "-c", `"$0" "$1" cluster certificates`+recipe, oracle.Kvctl(t).Path, "--endpoints=unix://"+h.Socket())
 	if strings.TrimSpace(got) != replaced {
