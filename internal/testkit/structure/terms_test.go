@@ -167,6 +167,27 @@ func TestManualListsEveryFile(t *testing.T) {
 	}
 }
 
+// TestDesignNamesTheWriterOfEveryFile compares the first column of the manual's tables with the design's.
+func TestDesignNamesTheWriterOfEveryFile(t *testing.T) {
+	const design = "internal/storage/datadir/DESIGN.md"
+	described := firstColumnCode(testkit.Read(t, "../../../"+design))
+	listed := firstColumnCode(testkit.Read(t, "../../../docs/reference/files.md"))
+	for _, name := range listed {
+		if !slices.Contains(described, name) {
+			t.Errorf("%s does not say which programs write and read %s", design, name)
+		}
+	}
+	if len(listed) == 0 {
+		t.Error("no file name found")
+	}
+}
+
+// firstColumnCode returns the code spans in the first column of a document's tables.
+func firstColumnCode(document string) []string {
+	cells := regexp.MustCompile(`(?m)^\|[^|]*`).FindAllString(document, -1)
+	return regexp.MustCompile("`[^`]+`").FindAllString(strings.Join(cells, ""), -1)
+}
+
 var (
 	fileConstant  = regexp.MustCompile(`(File|[fF]ileName|Path|Dir|Directory|Marker|Report)$`)
 	fileExtension = regexp.MustCompile(`\.(json|toml|conf|crt|key|pem|sock|db)$`)
