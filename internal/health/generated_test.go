@@ -25,8 +25,8 @@ func TestGeneratedSectionsAreCurrent(t *testing.T) {
 		end   = "End of the generated section."
 	)
 	for _, file := range []struct{ name, comment, section string }{
-		{"../../docs/reference/symptoms.md", "<!-- %s -->\n", "\n" + referenceTable() + "\n"},
-		{"../../docs/guides/troubleshooting.md", "<!-- %s -->\n", "\n" + troubleshootingTable() + "\n"},
+		{"../../docs/reference/symptoms.md", "<!-- %s -->\n", "\n" + referenceTables() + "\n"},
+		{"../../docs/guides/troubleshooting.md", "<!-- %s -->\n", "\n" + alertNames() + "\n"},
 		{"../../packaging/prometheus/kvd.rules.yml", "      # %s\n", alertRules()},
 	} {
 		first, last := fmt.Sprintf(file.comment, begin), fmt.Sprintf(file.comment, end)
@@ -45,19 +45,31 @@ func TestGeneratedSectionsAreCurrent(t *testing.T) {
 	}
 }
 
-func referenceTable() string {
-	lines := []string{"| Symptom | Meaning | In `kvctl doctor` | Effect of a voter's symptom | Failed check of `/readyz` |", "| --- | --- | --- | --- | --- |"}
-	effects := map[Effect]string{NoEffect: "None", Degrades: "`DEGRADED`", BlocksWrites: "Does not count toward quorum"}
-	for _, r := range Table(nil) {
-		readiness := "None"
-		if r.Readiness != "" {
-			readiness = "`" + r.Readiness + "`"
+// referenceTables returns one table of symptoms for each effect on a voter.
+func referenceTables() string {
+	var sections []string
+	for _, section := range []struct {
+		effect Effect
+		title  string
+	}{
+		{BlocksWrites, "Symptoms with which a voter does not count toward quorum"},
+		{Degrades, "Symptoms of a voter that make the cluster `DEGRADED`"},
+		{NoEffect, "Warnings"},
+	} {
+		text := "## " + section.title + "\n\n| Symptom | Meaning | In `kvctl doctor` |\n| --- | --- | --- |\n"
+		for _, r := range Table(nil) {
+			if r.Origin == FromNotice || r.Effect != section.effect {
+				continue
+			}
+			meaning := r.Meaning
+			if r.Readiness != "" {
+				meaning += " `/readyz/" + r.Readiness + "` fails."
+			}
+			text += fmt.Sprintf("| `%s` | %s | `%s %s` |\n", r.Code, meaning, r.Severity, r.Check)
 		}
-		if r.Origin != FromNotice {
-			lines = append(lines, fmt.Sprintf("| `%s` | %s | `%s %s` | %s | %s |", r.Code, r.Meaning, r.Severity, r.Check, effects[r.Effect], readiness))
-		}
+		sections = append(sections, text)
 	}
-	return strings.Join(lines, "\n") + "\n"
+	return strings.Join(sections, "\n")
 }
 
 // alertRows returns the rows of each alert.
@@ -87,12 +99,13 @@ func advice(rows Rows) string {
 	return "`kvctl doctor` has details. " + strings.Join(paragraph, " ")
 }
 
-func troubleshootingTable() string {
-	lines := []string{"| Alert | What to do |", "| --- | --- |"}
+// alertNames lists the alerts, one per line. Their remedies are in their descriptions.
+func alertNames() string {
+	var names []string
 	for _, rows := range alertRows() {
-		lines = append(lines, fmt.Sprintf("| `%s` | %s |", rows[0].Alert.Name, strings.TrimPrefix(advice(rows), "`kvctl doctor` has details. ")))
+		names = append(names, "`"+rows[0].Alert.Name+"`")
 	}
-	return strings.Join(lines, "\n") + "\n"
+	return strings.Join(names, ",\n") + ".\n"
 }
 
 func alertRules() string {

@@ -89,6 +89,9 @@ func TestTroubleshootingCoversEveryAlert(t *testing.T) {
 		if !strings.Contains(section, "`"+a.Alert+"`") {
 			t.Errorf("%s has no entry for %s", troubleshootingFile, a.Alert)
 		}
+		if a.Annotations["description"] == "" {
+			t.Errorf("%s has no description, to which %s refers for the remedy", a.Alert, troubleshootingFile)
+		}
 	}
 }
 
