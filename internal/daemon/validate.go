@@ -40,7 +40,7 @@ func Validate(c *config.Config) config.Errors { return validate(c, false) }
 // A file that it cannot read is therefore an error. It also checks the running member's data
 // against this version's limits.
 func ValidateAsService(ctx context.Context, c *config.Config) config.Errors {
-	return slices.Concat(validate(c, true), validateResources(c), validateRunning(ctx, c))
+	return slices.Concat(validate(c, true), validateResources(c), validateAddressSpace(c), validateRunning(ctx, c))
 }
 
 func validate(c *config.Config, asService bool) config.Errors {

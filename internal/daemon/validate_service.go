@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"math"
 	"net/url"
 	"os"
 	"path/filepath"
@@ -26,6 +27,7 @@ import (
 	"kvd/internal/doctor"
 	"kvd/internal/state/mvcc"
 	"kvd/internal/storage/datadir"
+	"kvd/internal/storage/store"
 	"kvd/internal/systemd"
 	"kvd/internal/transport/listen"
 	"kvd/internal/transport/localhost"
@@ -67,6 +69,34 @@ func validateResources(c *config.Config) config.Errors {
 			"remove the option, or restart with systemctl if that is intended"))
 	}
 	return v.faults
+}
+
+// validateAddressSpace returns an error if this process's limit on address space is too low to map the database.
+func validateAddressSpace(c *config.Config) config.Errors {
+	if kind, _ := kindOf(c); kind == datadir.Proxy { // validate reports the error.
+		return nil
+	}
+	v := &validation{config: c, asService: true}
+	var limit unix.Rlimit
+	err := unix.Getrlimit(unix.RLIMIT_AS, &limit)
+	if err == nil {
+		err = checkAddressSpace(limit.Cur, c.Store.QuotaBytes)
+	}
+	v.report("LimitAS=", err)
+	return v.faults
+}
+
+// checkAddressSpace rejects only a limit with which a member cannot run at all. Its advice also leaves room for the
+// second mapping that a member has while it replaces its database.
+func checkAddressSpace(limit uint64, quota int64) error {
+	const runtimeGiB = 2 // the address space of a process with a small heap
+	mappedGiB := uint64(math.Ceil(float64(store.MmapBytesFor(quota)) / (1 << 30)))
+	if limit>>30 >= mappedGiB+runtimeGiB {
+		return nil
+	}
+	return fmt.Errorf("the member maps %d GiB of address space for its quota-backend-bytes, and would not start within "+
+		"the limit of %d GiB; remove the limit, or raise it to %d GiB plus the member's memory",
+		mappedGiB, limit>>30, 2*mappedGiB+runtimeGiB)
 }
 
 // checkWritable returns an error if a file can be neither written nor created.

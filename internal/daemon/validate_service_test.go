@@ -1,6 +1,8 @@
 package daemon
 
 import (
+	"fmt"
+	"math"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -31,6 +33,28 @@ func TestDataBeyondTheNewLimitsIsReported(t *testing.T) {
 		e.checkLimits(&settings{config: e.config, limit: memlimit.Limit{Heap: 96 * mib}}, c.gauges)
 		if len(e.faults) != min(len(c.want), 1) || c.want != "" && e.faults[0].Key != c.want {
 			t.Errorf("%s: %v", name, e.faults)
+		}
+	}
+}
+
+func TestAnAddressSpaceLimitBelowTheMappingIsReported(t *testing.T) {
+	const gib = 1 << 30
+	for _, c := range []struct {
+		limit uint64
+		quota int64
+		want  string
+	}{
+		{math.MaxUint64, 8 * gib, ""},
+		{12 * gib, 2 * gib, ""},
+		{12 * gib, -1, ""},
+		{34 * gib, 8 * gib, ""},
+		{33 * gib, 8 * gib, "maps 32 GiB"},
+		{16 * gib, 8 * gib, "raise it to 66 GiB"},
+		{8 * gib, 2 * gib, "maps 10 GiB"},
+	} {
+		err := checkAddressSpace(c.limit, c.quota)
+		if (err != nil) != (c.want != "") || !strings.Contains(fmt.Sprint(err), c.want) {
+			t.Errorf("limit %d, quota %d: got the error %v, want %q", c.limit, c.quota, err, c.want)
 		}
 	}
 }

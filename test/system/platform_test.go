@@ -72,6 +72,12 @@ func (h *host) checkUnitSettings() {
 	h.write(serviceDropIn, "[Service]\nExecStart=\nExecStart=/usr/bin/kvd --a-flag-that-is-gone\n")
 	h.upgradeIsHeldBack("a-flag-that-is-gone")
 
+	h.write(serviceDropIn, "[Service]\nEnvironment=ETCD_CLIENT_CERT_AUTH=true\n")
+	h.upgradeIsHeldBack("rename the ETCD_ variables to KVD_CLIENT_CERT_AUTH")
+
+	h.write(serviceDropIn, "[Service]\nLimitAS=16G\nEnvironment=KVD_QUOTA_BACKEND_BYTES=8GiB\n")
+	h.upgradeIsHeldBack("LimitAS=", "remove the limit")
+
 	h.run("rm " + serviceDropIn + "; " + makeKeys)
 	h.setConfig(`peer-cert-file = "/etc/kvd/tls/tls.crt"`, `peer-key-file = "/etc/kvd/tls/tls.key"`) // only root can read them
 	h.upgradeIsHeldBack("permission denied")
