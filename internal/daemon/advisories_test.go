@@ -19,7 +19,7 @@ import (
 )
 
 // These tests check a kvd member against etcd's security advisories about users and permissions.
-// docs/reference/security-advisories.md lists all advisories and the tests that cover the rest.
+// test/compat/ADVISORIES.md lists all advisories and the tests that cover the rest.
 
 // advisoryFixture is a member with authentication enabled. The user ann may access keys that begin with
 // "a", and bob may access nothing. Only root may access the keys "secret" and "leased"; the latter

@@ -10,14 +10,14 @@ import (
 	"kvd/internal/testkit"
 )
 
-// TestTestsOfAdvisoriesExist looks for each test that docs/reference/security-advisories.md names
+// TestTestsOfAdvisoriesExist looks for each test that test/compat/ADVISORIES.md names
 // for one of etcd's security advisories in the package that it names.
 func TestTestsOfAdvisoriesExist(t *testing.T) {
 	advisory := regexp.MustCompile(`^\| (?:CVE|GHSA)-`)
 	part := regexp.MustCompile("`([a-z]+)`: ([^;|]+)")
 	name := regexp.MustCompile(`\b(?:Test|Fuzz)\w+`)
 	tests := 0
-	for _, line := range lines(t, "../../docs/reference/security-advisories.md") {
+	for _, line := range lines(t, "../compat/ADVISORIES.md") {
 		if !advisory.MatchString(line) {
 			continue
 		}
