@@ -170,9 +170,9 @@ bench: $(if $(BASE),bench-base) $(if $(PEERS),bench-peers) $(if $(APISERVER),tes
 bench: BREADTH := $(filter breadth,$(firstword $(BENCHFLAGS)))
 bench: ## benchmark kvd against etcd; BENCHFLAGS=breadth times every RPC and command, BASE=COMMIT adds an earlier kvd, PEERS=1 ZooKeeper and NATS, APISERVER=1 kube-apiserver; see test/bench
 	$(MAKE) build
-	cd test && CGO_ENABLED=0 $(GO) build -o .cache/bin/etcd-for-bench go.etcd.io/etcd/server/v3
-	cd test && for tool in $(if $(BREADTH),etcdctl etcdutl); do \
-		CGO_ENABLED=0 $(GO) build -o .cache/bin/$$tool-for-bench go.etcd.io/etcd/$$tool/v3 || exit 1; \
+	CGO_ENABLED=0 $(GO) build -C tools/etcd37 -o ../../test/.cache/bin/etcd-for-bench go.etcd.io/etcd/server/v3
+	for tool in $(if $(BREADTH),etcdctl etcdutl); do \
+		CGO_ENABLED=0 $(GO) build -C tools/etcd37 -o ../../test/.cache/bin/$$tool-for-bench go.etcd.io/etcd/$$tool/v3 || exit 1; \
 	done
 	cd test && $(GO) run ./bench/$(BREADTH) -etcd .cache/bin/etcd-for-bench $(if $(BASE),-base .cache/base/bin/kvd) -kvd ../$(BIN)/kvd \
 		$(if $(PEERS),-zookeeper .cache/peers/zookeeper -nats .cache/peers/nats) \
@@ -241,9 +241,10 @@ oracle: $(ORACLE)
 test/.cache/bin/etcd-$(ETCD_VERSION):    PACKAGE := server
 test/.cache/bin/etcdctl-$(ETCD_VERSION): PACKAGE := etcdctl
 test/.cache/bin/etcdutl-$(ETCD_VERSION): PACKAGE := etcdutl
+# Each etcd has a module of its own, so that it is built with the libraries of its release, and not with kvd's newer ones.
 $(ORACLE):
 	@mkdir -p $(@D)
-	cd test && $(GO) build -buildvcs=false -ldflags '-s -w' -o .cache/bin/$(@F).make go.etcd.io/etcd/$(PACKAGE)/v3
+	$(GO) build -C tools/etcd37 -buildvcs=false -ldflags '-s -w' -o $(abspath $@).make go.etcd.io/etcd/$(PACKAGE)/v3
 	@mv $@.make $@
 
 older_etcd = test/.cache/bin/etcd-$(shell awk '$$1 == "go.etcd.io/etcd/server/v3" && $$2 ~ /^v/ { print substr($$2, 2) }' tools/$(1)/go.mod)
@@ -356,9 +357,8 @@ bench-peers: test/.cache/peers/zookeeper test/.cache/peers/nats
 test/.cache/peers/%: test/%
 	GO=$(GO) $< $@
 
-# k8s.io/apiserver needs a newer Go than kvd does. No other target builds this module.
 test/.cache/peers/kubecache: $(wildcard tools/kubecache/*)
-	CGO_ENABLED=0 GOTOOLCHAIN=go1.27.3 $(GO) build -C tools/kubecache -buildvcs=false -ldflags '-s -w' -o $(abspath $@) .
+	CGO_ENABLED=0 $(GO) build -C tools/kubecache -buildvcs=false -ldflags '-s -w' -o $(abspath $@) .
 
 .PHONY: bench-base
 bench-base:

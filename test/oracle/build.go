@@ -50,12 +50,18 @@ func DebianEtcd(t testing.TB, version string) Binary {
 	return Binary{Name: name, Path: path}
 }
 
-// olderEtcd builds the etcd that a module in tools/ requires. Each version needs a module of its
-// own, because this module requires a newer version of the same package.
+// toolModule returns the directory of a module in tools. Each etcd has a module of its own, so that it
+// is built with the libraries of its release.
+func toolModule(t testing.TB, name string) string {
+	t.Helper()
+	return filepath.Join(filepath.Dir(testkit.Value(root())(t)), "tools", name)
+}
+
+// olderEtcd builds the etcd that a module in tools requires.
 func olderEtcd(t testing.TB, name, moduleName string) Binary {
 	t.Helper()
 	const pkg = "go.etcd.io/etcd/server/v3"
-	module := filepath.Join(filepath.Dir(testkit.Value(root())(t)), "tools", moduleName)
+	module := toolModule(t, moduleName)
 	_, rest, _ := strings.Cut(testkit.Read(t, filepath.Join(module, "go.mod")), pkg+" v")
 	version, _, _ := strings.Cut(rest, " ")
 	return buildOnce(t, name, "etcd-"+version, module, pkg)
@@ -130,7 +136,7 @@ func S3(t testing.TB) Binary {
 }
 
 // GrpcJS is the npm package of the gRPC client for Node.js.
-const GrpcJS = "@grpc/grpc-js@1.14.0"
+const GrpcJS = "@grpc/grpc-js@1.14.7"
 
 // NodeModules returns a node_modules directory that holds an npm package, given as NAME@VERSION. It
 // installs the package once, and skips the test if npm is missing or fails.
@@ -165,7 +171,7 @@ var built = struct {
 // KVD_TEST_<NAME> names an existing binary to use instead.
 func etcdCommand(t testing.TB, name, pkg string) Binary {
 	t.Helper()
-	return buildOnce(t, name, name+"-"+Version, testkit.Value(root())(t), pkg)
+	return buildOnce(t, name, name+"-"+Version, toolModule(t, "etcd37"), pkg)
 }
 
 // buildOnce returns the program in the cache's file, and builds it from pkg in module if it is missing.

@@ -68,7 +68,7 @@ func (b *tab) checkAccessible(name string) {
 }
 
 // axeCore is the npm package of the accessibility checker.
-const axeCore = "axe-core@4.10.3"
+const axeCore = "axe-core@4.14.2"
 
 // runAxe checks the view with axe-core in the long run.
 func (b *tab) runAxe(name string) {

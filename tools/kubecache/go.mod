@@ -2,7 +2,7 @@ module kvd/tools/kubecache
 
 go 1.27.0
 
-toolchain go1.27.3
+toolchain go1.27.5
 
 require (
 	k8s.io/api v0.38.0

@@ -42,7 +42,7 @@ func (p *parser) flatObject() error {
 		return err
 	}
 	return p.document(func() error {
-		// Since Go 1.27, Decoder.More also returns true if the input has failed.
+		// Decoder.More also returns true if the input has failed.
 		if p.input.err != nil && !errors.Is(p.input.err, io.EOF) {
 			return p.input.err
 		}

@@ -98,7 +98,7 @@ func (p *parser) warnOfUnknownFields(fields map[string]json.RawMessage) {
 
 // explain replaces the errors of the decoders with ones that do not mention Go's types.
 func explain(err error) error {
-	// Since Go 1.27, an UnmarshalTypeError wraps this error.
+	// An UnmarshalTypeError wraps this error.
 	if corrupt, ok := errors.AsType[base64.CorruptInputError](err); ok {
 		return fmt.Errorf("a key or value is not valid base64: %w", corrupt)
 	}

@@ -61,6 +61,7 @@ func schedulerEdits() []edit {
 		prologue("runtime/rand.go", "randinit", "startupRand = simStartupRand[:]"),
 		prologue("runtime/rand.go", "rand", "if simScheduled() { return getg().simRandom.next() }"),
 		prologue("runtime/rand.go", "cheaprand", "if simScheduled() { return uint32(sim.cheapRandom.next()) }"),
+		prologue("runtime/rand.go", "cheaprandu64", "if simScheduled() { return sim.cheapRandom.next() }"),
 		{"runtime/select.go", "selectgo", "cheaprandn(", "simRandn("},
 		{time, "", "t.rand = cheaprand()", "t.rand = uint32(sim.random.next())"},
 	}

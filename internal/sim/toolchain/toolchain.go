@@ -26,7 +26,7 @@ import (
 
 // goVersion builds the simulator, whichever version is installed, because the edits depend on the
 // internals of the runtime. The toolchain line in go.mod cannot ensure that: it only sets a minimum.
-const goVersion = "go1.26.12"
+const goVersion = "go1.27.5"
 
 const architecture = runtime.GOARCH
 

@@ -1,6 +1,9 @@
 package runtime
 
-import "unsafe"
+import (
+	"math/bits"
+	"unsafe"
+)
 
 // This file adds processes and a seeded scheduler to a synctest bubble.
 //
@@ -30,7 +33,8 @@ type simRandom uint64
 //go:nosplit
 func (r *simRandom) next() uint64 {
 	*r += 0xa0761d6478bd642f
-	return uint64(mix(uintptr(*r), uintptr(*r)^0xe7037ed1a0b428db))
+	high, low := bits.Mul64(uint64(*r), uint64(*r)^0xe7037ed1a0b428db)
+	return high ^ low
 }
 
 // SimStart takes over the scheduling of the caller's bubble, which must have no other runnable
