@@ -136,7 +136,8 @@ func (s *schema) collect(data []byte, values []fieldValue) error {
 
 // message appends an encoded message as an object.
 func (t *transcoder) message(s *schema, data []byte) error {
-	if t.depth++; t.depth > protowire.DefaultRecursionLimit {
+	t.depth++
+	if t.depth > protowire.DefaultRecursionLimit {
 		return errors.New("the message is nested too deeply")
 	}
 	values := slices.Grow(make([]fieldValue, 0, 8), len(s.fields))[:len(s.fields)] // usually on the stack

@@ -159,6 +159,8 @@ func TestRangeBytesPredictMeteredBytes(t *testing.T) {
 		{MaxMod: 3},
 		{Order: Descending, Target: ByCreate, Limit: 1},
 		{Order: Ascending, Target: ByValue, Limit: 5},
+		{Order: Descending, Target: ByValue},
+		{Order: Ascending, Target: ByValue, Limit: 5, KeysOnly: true},
 	} {
 		q.Span = AllKeys()
 		var gathered gatheredBytes

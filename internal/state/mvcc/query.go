@@ -277,20 +277,26 @@ func (r *valueReader) sortByValue(order Order, matches []match) (sorted []match,
 		return nil, nil, err
 	}
 	type item struct {
-		head uint64 // the first bytes of the value, padded with zeros, which spare most comparisons a cache miss
-		at   int
+		// head spares most comparisons a cache miss. It holds the bytes that follow the beginning
+		// that all values have in common, padded with zeros.
+		head uint64
+
+		at int
 	}
-	items := make([]item, len(kvs))
 	values := make([][]byte, len(kvs))
 	for i, kv := range kvs {
 		f, err := Parse(kv)
 		if err != nil {
 			return nil, nil, err
 		}
-		var head [8]byte
-		copy(head[:], f.Value)
-		items[i] = item{binary.BigEndian.Uint64(head[:]), i}
 		values[i] = f.Value
+	}
+	items := make([]item, len(kvs))
+	common := commonPrefixLength(values)
+	for i, value := range values {
+		var head [8]byte
+		copy(head[:], value[common:])
+		items[i] = item{binary.BigEndian.Uint64(head[:]), i}
 	}
 	sortIn(order, items, func(a, b item) int {
 		if a.head != b.head {
@@ -305,11 +311,28 @@ func (r *valueReader) sortByValue(order Order, matches []match) (sorted []match,
 	return sorted, loaded, nil
 }
 
+// commonPrefixLength returns the number of bytes with which all values begin.
+func commonPrefixLength(values [][]byte) int {
+	if len(values) == 0 {
+		return 0
+	}
+	prefix := values[0]
+	for _, value := range values {
+		n := 0
+		for n < min(len(prefix), len(value)) && prefix[n] == value[n] {
+			n++
+		}
+		prefix = prefix[:n]
+	}
+	return len(prefix)
+}
+
 // loadAll returns the serialized KeyValues of the matches.
 func (r *valueReader) loadAll(matches []match) (kvs [][]byte, err error) {
 	kvs = make([][]byte, len(matches))
 	for i, m := range matches {
-		if kvs[i], err = r.kv(m.record); err != nil {
+		kvs[i], err = r.kv(m.record)
+		if err != nil {
 			return nil, err
 		}
 	}
@@ -325,7 +348,7 @@ func (r *valueReader) kvs(q *Query, matches []match, loaded [][]byte) ([][]byte,
 	case q.KeysOnly:
 		return r.keysOf(matches)
 	case loaded != nil:
-		return loaded[:len(matches)], nil
+		return slices.Clone(loaded[:len(matches)]), nil // The values beyond a limit must not stay reachable.
 	default:
 		return r.loadAll(matches)
 	}

@@ -27,14 +27,14 @@ func (m *flushingMeter) Gathered(int) error {
 }
 
 // putRandomValues writes values with many ties, common prefixes and trailing zeros.
-func (k *storedKeyspace) putRandomValues(r *rand.Rand, puts, keys int) {
+func (k *storedKeyspace) putRandomValues(r *rand.Rand, puts, keys int, prefix string) {
 	k.write(func(w *WriteTxn) {
 		for range puts {
 			value := make([]byte, r.IntN(12)+r.IntN(50)/49*5000)
 			for i := range value {
 				value[i] = byte(r.IntN(6) / 5 * 0xff)
 			}
-			w.Put(numberedKey(r.IntN(keys)), value, 0)
+			w.Put(numberedKey(r.IntN(keys)), append([]byte(prefix), value...), 0)
 		}
 	})
 }
@@ -45,7 +45,7 @@ func TestRangesMatchSingleReads(t *testing.T) {
 		r := rand.New(rand.NewPCG(seed, 0))
 		k := newStoredKeyspace(t, Options{CacheBytes: []int64{-1, 30_000}[seed%2], RecentRevisions: 1})
 		for range 6 {
-			k.putRandomValues(r, 300, keys)
+			k.putRandomValues(r, 300, keys, []string{"", "{", `{"kind":"Pod",`}[seed%3])
 			q := Query{Span: AllKeys(), Revision: max(k.current-r.Int64N(3), 2), Limit: r.Int64N(2) * r.Int64N(keys)}
 			if r.IntN(2) == 0 {
 				q.Target, q.Order = ByValue, Order(1+r.IntN(2))
@@ -55,6 +55,15 @@ func TestRangesMatchSingleReads(t *testing.T) {
 				t.Fatalf("seed %d, %+v: the range differs from single reads", seed, q)
 			}
 		}
+	}
+}
+
+func TestASortByValueKeepsNoValueBeyondItsLimit(t *testing.T) {
+	k := newStoredKeyspace(t, Options{CacheBytes: -1, RecentRevisions: 1})
+	k.putRandomValues(rand.New(rand.NewPCG(1, 0)), 100, 100, "")
+	kvs := testkit.Value(k.View().Range(Query{Span: AllKeys(), Target: ByValue, Order: Ascending, Limit: 1}))(t).KVs
+	if slices.ContainsFunc(kvs[1:cap(kvs)], func(kv []byte) bool { return kv != nil }) {
+		t.Errorf("a result with one key has %d within its capacity", cap(kvs))
 	}
 }
 

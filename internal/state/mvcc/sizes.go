@@ -119,7 +119,10 @@ func (v *View) RangeBytes(q Query) (bytes int64, err error) {
 	if q.Limit > 0 && matches > q.Limit {
 		bytes = bytes / matches * q.Limit
 	}
-	if q.Target == ByValue {
+	if q.Target == ByValue { // The sort loads all values, and the result reuses them.
+		if !q.KeysOnly {
+			bytes = 0
+		}
 		bytes += values
 	}
 	return bytes, cmp.Or(err, walkErr)

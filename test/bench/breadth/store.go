@@ -127,9 +127,10 @@ func (s *store) key(i int) string {
 	return name + strings.Repeat("x", s.KeyBytes-len(name)-8+i%17)
 }
 
-// value returns half to one and a half times the mean number of bytes.
+// value returns half to one and a half times the mean number of bytes. All values begin alike, as serialized objects do.
 func (s *store) value(r *rand.Rand) []byte {
-	return s.letters(r, s.ValueBytes/2+r.IntN(s.ValueBytes))
+	const beginning = "kindobjectversionone"
+	return append([]byte(beginning), s.letters(r, s.ValueBytes/2+r.IntN(s.ValueBytes)-len(beginning))...)
 }
 
 func (s *store) letters(r *rand.Rand, n int) []byte { return s.text[r.IntN(len(s.text)-n):][:n] }
@@ -190,6 +191,9 @@ func (s *store) checkRange(req *pb.RangeRequest, resp *pb.RangeResponse, isText 
 	}
 	want, compare := slices.DeleteFunc(slices.Clone(all), isFiltered), order(req)
 	slices.SortFunc(want, compare)
+	if more := req.Limit > 0 && len(want) > int(req.Limit); !isText && resp.More != more {
+		return fmt.Errorf("more is %t, want %t", resp.More, more)
+	}
 	if req.Limit > 0 {
 		want = want[:min(len(want), int(req.Limit))]
 	}
