@@ -2,6 +2,7 @@ package api
 
 import (
 	"cmp"
+	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -186,9 +187,7 @@ func (c *versionCounters) counter(vec *prometheus.CounterVec, kind, version stri
 	defer c.mu.Unlock()
 	next := map[clientKey]prometheus.Counter{}
 	if known := c.known.Load(); known != nil {
-		for k, v := range *known {
-			next[k] = v
-		}
+		maps.Copy(next, *known)
 	}
 	if len(next) >= maxVersions || len(version) > maxVersionBytes {
 		return vec.WithLabelValues(kind, "other")

@@ -79,9 +79,8 @@ func TestCorruptFilesAreRejectedUnchanged(t *testing.T) {
 		o := singleMember(t.TempDir())
 		runMember(t, o, 3, 2)
 		spoil(t, o.Paths().Database, 0, strings.Repeat("x", 3*os.Getpagesize()))
-		var corrupt *store.CorruptError
 		_, err := Open(t.Context(), o)
-		if !errors.As(err, &corrupt) {
+		if _, ok := errors.AsType[*store.CorruptError](err); !ok {
 			t.Fatal(err)
 		}
 		expectRejection(t, o, nil, o.Paths().Database, "corrupt", "if the other members are healthy, fetch the data from them (kvd member rejoin); restore the cluster from a snapshot (kvd snapshot restore) only if")
@@ -98,9 +97,8 @@ func TestCorruptFilesAreRejectedUnchanged(t *testing.T) {
 		segments, err := filepath.Glob(filepath.Join(o.Paths().Log, "*.wal"))
 		testkit.Must(t, err)
 		spoil(t, segments[0], 150, "xxxx")
-		var corrupt *wal.CorruptError
 		_, err = Open(t.Context(), o)
-		if !errors.As(err, &corrupt) {
+		if _, ok := errors.AsType[*wal.CorruptError](err); !ok {
 			t.Fatal(err)
 		}
 		expectRejection(t, o, nil, segments[0], "corrupt", "at offset", "restore")

@@ -84,7 +84,7 @@ const (
 func concurrencyFiles() ([]protoreflect.FileDescriptor, error) {
 	var files []protoreflect.FileDescriptor
 	for _, f := range []*descriptorpb.FileDescriptorProto{electionFile(), lockFile()} {
-		f.Syntax = proto.String("proto3")
+		f.Syntax = new("proto3")
 		// the files of etcd/api that define ResponseHeader and KeyValue
 		f.Dependency = []string{"rpc.proto", "kv.proto"}
 		file, err := protodesc.NewFile(f, protoregistry.GlobalFiles)
@@ -98,7 +98,7 @@ func concurrencyFiles() ([]protoreflect.FileDescriptor, error) {
 
 func electionFile() *descriptorpb.FileDescriptorProto {
 	return &descriptorpb.FileDescriptorProto{
-		Name: proto.String("v3election.proto"), Package: proto.String("v3electionpb"),
+		Name: new("v3election.proto"), Package: new("v3electionpb"),
 		MessageType: []*descriptorpb.DescriptorProto{
 			message("CampaignRequest", bytesField("name"), int64Field("lease"), bytesField("value")),
 			message("CampaignResponse", messageField("header", headerType), messageField("leader", leaderType)),
@@ -111,7 +111,7 @@ func electionFile() *descriptorpb.FileDescriptorProto {
 			message("ProclaimResponse", messageField("header", headerType)),
 		},
 		Service: []*descriptorpb.ServiceDescriptorProto{{
-			Name: proto.String("Election"),
+			Name: new("Election"),
 			Method: []*descriptorpb.MethodDescriptorProto{
 				rpcMethod("Campaign", ".v3electionpb.CampaignRequest", ".v3electionpb.CampaignResponse", "/v3/election/campaign"),
 				rpcMethod("Proclaim", ".v3electionpb.ProclaimRequest", ".v3electionpb.ProclaimResponse", "/v3/election/proclaim"),
@@ -125,7 +125,7 @@ func electionFile() *descriptorpb.FileDescriptorProto {
 
 func lockFile() *descriptorpb.FileDescriptorProto {
 	return &descriptorpb.FileDescriptorProto{
-		Name: proto.String("v3lock.proto"), Package: proto.String("v3lockpb"),
+		Name: new("v3lock.proto"), Package: new("v3lockpb"),
 		MessageType: []*descriptorpb.DescriptorProto{
 			message("LockRequest", bytesField("name"), int64Field("lease")),
 			message("LockResponse", messageField("header", headerType), bytesField("key")),
@@ -133,7 +133,7 @@ func lockFile() *descriptorpb.FileDescriptorProto {
 			message("UnlockResponse", messageField("header", headerType)),
 		},
 		Service: []*descriptorpb.ServiceDescriptorProto{{
-			Name: proto.String("Lock"),
+			Name: new("Lock"),
 			Method: []*descriptorpb.MethodDescriptorProto{
 				rpcMethod("Lock", ".v3lockpb.LockRequest", ".v3lockpb.LockResponse", "/v3/lock/lock"),
 				rpcMethod("Unlock", ".v3lockpb.UnlockRequest", ".v3lockpb.UnlockResponse", "/v3/lock/unlock"),
@@ -145,23 +145,23 @@ func lockFile() *descriptorpb.FileDescriptorProto {
 // message returns the descriptor of a message whose fields are numbered in the order given.
 func message(name string, fields ...*descriptorpb.FieldDescriptorProto) *descriptorpb.DescriptorProto {
 	for i, f := range fields {
-		f.Number = proto.Int32(int32(i + 1))
+		f.Number = new(int32(i + 1))
 		f.Label = descriptorpb.FieldDescriptorProto_LABEL_OPTIONAL.Enum()
 	}
-	return &descriptorpb.DescriptorProto{Name: proto.String(name), Field: fields}
+	return &descriptorpb.DescriptorProto{Name: new(name), Field: fields}
 }
 
 func bytesField(name string) *descriptorpb.FieldDescriptorProto {
-	return &descriptorpb.FieldDescriptorProto{Name: proto.String(name), Type: descriptorpb.FieldDescriptorProto_TYPE_BYTES.Enum()}
+	return &descriptorpb.FieldDescriptorProto{Name: new(name), Type: descriptorpb.FieldDescriptorProto_TYPE_BYTES.Enum()}
 }
 
 func int64Field(name string) *descriptorpb.FieldDescriptorProto {
-	return &descriptorpb.FieldDescriptorProto{Name: proto.String(name), Type: descriptorpb.FieldDescriptorProto_TYPE_INT64.Enum()}
+	return &descriptorpb.FieldDescriptorProto{Name: new(name), Type: descriptorpb.FieldDescriptorProto_TYPE_INT64.Enum()}
 }
 
 func messageField(name, of string) *descriptorpb.FieldDescriptorProto {
 	return &descriptorpb.FieldDescriptorProto{
-		Name: proto.String(name), Type: descriptorpb.FieldDescriptorProto_TYPE_MESSAGE.Enum(), TypeName: proto.String(of),
+		Name: new(name), Type: descriptorpb.FieldDescriptorProto_TYPE_MESSAGE.Enum(), TypeName: new(of),
 	}
 }
 
@@ -171,11 +171,11 @@ func rpcMethod(name, in, out, path string) *descriptorpb.MethodDescriptorProto {
 		Pattern: &annotations.HttpRule_Post{Post: path}, Body: "*",
 	})
 	return &descriptorpb.MethodDescriptorProto{
-		Name: proto.String(name), InputType: proto.String(in), OutputType: proto.String(out), Options: options,
+		Name: new(name), InputType: new(in), OutputType: new(out), Options: options,
 	}
 }
 
 func streaming(m *descriptorpb.MethodDescriptorProto) *descriptorpb.MethodDescriptorProto {
-	m.ServerStreaming = proto.Bool(true)
+	m.ServerStreaming = new(true)
 	return m
 }

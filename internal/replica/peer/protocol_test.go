@@ -543,8 +543,7 @@ func TestProbesMeasureRoundTripAndClockDrift(t *testing.T) {
 	if b.metric("etcd_network_peer_round_trip_time_seconds", "a") < 1 {
 		t.Error("the round trip is not measured")
 	}
-	var down *net.OpError
-	if !errors.As(h.err, &down) {
+	if _, ok := errors.AsType[*net.OpError](h.err); !ok {
 		t.Errorf("the error is %v", h.err)
 	}
 }

@@ -131,9 +131,7 @@ func TestFileBuilderWritesValidBboltFiles(t *testing.T) {
 				t.Errorf("%d free pages", n)
 			}
 			more := map[string][]testRow{"zz behind": rowsOf(r, 500, 100)}
-			for name, rows := range buckets {
-				more[name] = rows
-			}
+			maps.Copy(more, buckets)
 			err = db.Update(func(tx *bolt.Tx) error {
 				b, err := tx.CreateBucket([]byte("zz behind"))
 				for _, row := range more["zz behind"] {

@@ -152,8 +152,7 @@ func TestOpenWithFlippedBitKeepsEntries(t *testing.T) {
 			b[i] ^= 1 << bit
 			writeFile(t, m, path, b)
 			l, err := Open("/wal", o)
-			var corrupt *CorruptError
-			if errors.As(err, &corrupt) {
+			if _, ok := errors.AsType[*CorruptError](err); ok {
 				refused++
 				continue
 			}
@@ -196,8 +195,7 @@ func TestOpenRejectsBitRotInZeros(t *testing.T) {
 			change(b)
 			writeFile(t, m, path, b)
 			_, err := Open("/wal", o)
-			var corrupt *CorruptError
-			if !errors.As(err, &corrupt) {
+			if _, ok := errors.AsType[*CorruptError](err); !ok {
 				t.Errorf("%s in the frame at %d: %v", name, at[i], err)
 			}
 		}
@@ -219,8 +217,7 @@ func TestOpenRejectsLostLengthWord(t *testing.T) {
 	testkit.Must(t, l.Close())
 	editFile(t, m, segmentPath(t, m, 0), func(b []byte) []byte { clear(b[at : at+lengthSize]); return b })
 	_, err := Open("/wal", o)
-	var corrupt *CorruptError
-	if !errors.As(err, &corrupt) {
+	if _, ok := errors.AsType[*CorruptError](err); !ok {
 		t.Errorf("an acknowledged entry is gone, and the error is %v", err)
 	}
 }

@@ -158,8 +158,7 @@ func (r *recovery) readOlderSegment(path string) (records startRecords, err erro
 		return startRecords{}, err
 	}
 	records, err = readStartRecords(in)
-	var bad *badFrame
-	if errors.As(err, &bad) {
+	if bad, ok := errors.AsType[*badFrame](err); ok {
 		return startRecords{}, in.corrupt(bad)
 	}
 	return records, err

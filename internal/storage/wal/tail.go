@@ -113,8 +113,7 @@ func (t *Tail) Next(index, term uint64, limit int) ([]Encoded, error) {
 			}
 			continue
 		}
-		var bad *badFrame
-		if errors.As(err, &bad) {
+		if bad, ok := errors.AsType[*badFrame](err); ok {
 			return nil, t.in.corrupt(bad)
 		}
 		if err != nil {
