@@ -15,6 +15,12 @@ func (h engineHost) recipe(part string) string {
 	return h.shellBlock("container-recovery.md", part)
 }
 
+// startRecipe returns the recovery guide's command with which a script starts the members after a recovery or a restore.
+func (h engineHost) startRecipe(script, survivor string) string {
+	h.t.Helper()
+	return inExamples + strings.Replace(h.recipe(script+" start"), "SURVIVOR", survivor, 1)
+}
+
 // confirming returns a command that runs a script at a terminal, and answers its prompt.
 func (h engineHost) confirming(script string) string {
 	h.write("/root/recipe", script)
@@ -67,12 +73,18 @@ func testComposeRecipes(h composeHost) {
 	const target = "file:///var/backups/kvd"
 	atTerminal := func(script string) string { return h.compose(h.confirming(h.forVersion(script))) }
 	startMembers := func(survivor, color string) {
-		h.expectNot(inExamples+"survivor="+survivor+"\n"+h.forVersion(h.recipe("for member in kvd1")), "this host's backup target")
+		start := h.startRecipe("compose-admin", survivor)
+		if out := h.run(start); strings.Contains(out, "this host's backup target") {
+			h.t.Fatal(out)
+		}
 		h.awaitSecured()
+		if out := h.run(start); strings.Count(out, "Waiting for") != 1 {
+			h.t.Fatalf("a second run has rejoined a member:\n%s", out)
+		}
 		c.expectOneCluster(color)
 	}
 	restore := func(flags string) {
-		atTerminal(strings.Replace(h.recipe("survivor=kvd1"), target, target+flags, 1))
+		atTerminal(strings.Replace(h.recipe("compose-admin restore"), target, target+flags, 1))
 	}
 	h.step("a cluster adopts a new image without losing a write", func() {
 		h.run("docker load -i " + h.archive + " && docker tag " + h.image + " localhost/kvd:example")
@@ -91,20 +103,20 @@ func testComposeRecipes(h composeHost) {
 		atTerminal(h.recipe("exec kvd1 kvd restore"))
 		c.expectOneCluster("blue")
 	})
-	h.step("the root password is reset", func() { c.expectPasswordReset(h.forVersion(h.recipe("kvd1 kvctl user passwd"))) })
+	h.step("the root password is reset", func() { c.expectPasswordReset(h.recipe("compose-admin reset-password")) })
 	h.step("root signs in to the web UI", func() {
 		h.expect(inExamples+signIn+`--cacert secrets/server/ca.crt https://127.0.0.1:2382/api/sign-in \
 			-d '{"user": "root", "password": "'$(cat secrets/root-password)'"}'`, `"session"`)
 	})
 	h.step("a healthy cluster is not recovered", func() {
-		h.expectFailure(1, inExamples+h.forVersion(h.recipe("survivor=kvd3")), "(healthy)")
+		h.expectFailure(1, inExamples+h.recipe("compose-admin recover"), "(healthy)")
 		c.expectOneCluster("blue")
 	})
 	h.step("the cluster recovers from two lost volumes", func() {
 		h.compose("docker compose rm -sf kvd1 kvd2 && docker volume rm containers_kvd1 containers_kvd2")
 		h.waitFor(inspectService("kvd3", "{{.State.Health.Status}}"), "unhealthy")
 		h.waitFor(c.exec("kvd3")+"kvctl status", "NO QUORUM")
-		atTerminal(h.recipe("survivor=kvd3"))
+		atTerminal(h.recipe("compose-admin recover"))
 		startMembers("kvd3", "blue")
 		c.putAndAwaitBackup("green", target)
 	})
@@ -140,22 +152,23 @@ func (h kubernetesHost) startBucket() string {
 
 func TestEngineKubernetesFollowsTheRecoveryGuide(t *testing.T) {
 	h := newKubernetesHost(t)
-	prelude := inExamples + h.recipe("stop_all() {")
-	c := exampleCluster{h.engineHost, pods, func(pod string) string { return prelude + "k exec -i " + pod + " -- " }}
-	const target = `"$(target)"`
-	follow := func(survivor, confirmation, color string) {
-		h.expectFailure(1, prelude+h.recipe(survivor), "--yes")
-		h.run(prelude + survivor + "\n" + h.recipe(confirmation))
-		startPods := prelude + survivor + "\n" + h.recipe("for n in")
+	c := exampleCluster{h.engineHost, pods, func(pod string) string { return inExamples + kubectl + "exec -i " + pod + " -- " }}
+	const target = `"$(./kubernetes-admin target)"`
+	follow := func(command, survivor, color string) {
+		prepare := inExamples + strings.TrimSpace(h.recipe("kubernetes-admin "+command+" "+survivor))
+		h.expectFailure(1, prepare, "use --yes in scripts")
+		h.run(prepare + " --yes")
+		startPods := h.startRecipe("kubernetes-admin", survivor)
 		h.run(startPods)
 		h.expect(startPods, "no change") // A second run stops no pod.
 		h.awaitSecured()
+		h.expectFailure(1, prepare+" --yes", "nothing was changed")
 		c.expectOneCluster(color)
 	}
 	loseVolumes := func(lost ...string) {
 		h.run(kubectl + `patch configmap kvd -p '{"data": {"KVD_INITIAL_CLUSTER_STATE": null}}'`) // as if it had been recreated
 		for _, pod := range lost {
-			h.run(prelude + "replace_claim " + pod)
+			h.run(inExamples + "echo yes | " + strings.Replace(h.recipe("replace-claim"), "kvd-0", pod, 1))
 			h.waitFor(kubectl+"get pvc data-"+pod, "Bound")
 		}
 		h.waitFor(kubectl+"get pods | grep -c 0/1 | sed s/^/unready=/", "unready=3")
@@ -180,29 +193,29 @@ func TestEngineKubernetesFollowsTheRecoveryGuide(t *testing.T) {
 	})
 	h.step("a deleted key is restored", func() {
 		h.run(c.kvctl("del app/color"))
-		h.run(h.confirming(prelude + h.recipe("-- kvd restore")))
+		h.run(h.confirming(inExamples + h.recipe("-- kvd restore")))
 		c.expectOneCluster("blue")
 	})
-	h.step("the root password is reset", func() { c.expectPasswordReset(prelude + h.recipe("-- kvctl user passwd")) })
+	h.step("the root password is reset", func() { c.expectPasswordReset(h.recipe("kubernetes-admin reset-password")) })
 	h.step("the link signs in to the web UI", func() {
-		h.write("/root/open-ui", prelude+h.recipe("port-forward"))
+		h.write("/root/open-ui", inExamples+h.guideBlock("kubernetes-admin ui"))
 		h.run("systemd-run -E HOME=/root -p StandardOutput=file:/root/ui sh /root/open-ui")
 		link := regexp.MustCompile(`(http://[^/]+)\S*[#=](\S+)`).FindStringSubmatch(h.waitFor("cat /root/ui", "Forwarding from"))
 		h.expect(signIn+link[1]+`/api/sign-in -d '{"link": "`+link[2]+`"}'`, `"session"`)
 	})
 	h.step("a healthy cluster is not recovered", func() {
-		h.expectFailure(1, prelude+h.recipe("survivor=2"), "1/1")
+		h.expectFailure(1, inExamples+h.recipe("kubernetes-admin recover"), "1/1")
 		h.expectFailure(1, inExamples+"./run-as-pod kvd-0 kvd cluster recover --yes", "stop pod/kvd-0 first")
 		c.expectOneCluster("blue")
 	})
 	h.step("the cluster recovers from two lost volumes", func() {
 		loseVolumes("kvd-0", "kvd-1")
-		follow("survivor=2", "recover --yes", "blue")
+		follow("recover", "kvd-2", "blue")
 		c.putAndAwaitBackup("green", target)
 	})
 	h.step("the cluster is restored", func() {
 		loseVolumes(pods...)
-		follow("survivor=0", `"$(target)" --yes`, "green")
+		follow("restore", "kvd-0", "green")
 		c.putAndAwaitBackup("yellow", target)
 	})
 }
