@@ -18,7 +18,7 @@ import (
 // TestBackupExamplesRunAsShown runs the blocks on a member with a continuous backup, which
 // has everything before the next block begins.
 func TestBackupExamplesRunAsShown(t *testing.T) {
-	const name = "docs/guides/restore.md"
+	const name = "docs/guides/backup.md"
 	target := "file://" + t.TempDir()
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{Name: "local", Args: []string{"--backup=" + target}})
 	all := sessions(t, name, "<!-- tested with a backup -->")

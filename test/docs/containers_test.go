@@ -1,19 +1,33 @@
 package docs
 
 import (
+	"regexp"
 	"strings"
 	"testing"
 
 	"kvd/internal/testkit"
 )
 
-func TestContainerReferenceShowsTheShippedFiles(t *testing.T) {
-	page := testkit.Read(t, "../../docs/reference/containers.md")
+// TestContainerGuidesNameTheShippedFiles compares the guides with packaging/containers. The tests that run the
+// guides' commands need container engines, whereas this one runs anywhere.
+func TestContainerGuidesNameTheShippedFiles(t *testing.T) {
+	const dir = "../../packaging/containers/"
+	guides := testkit.Read(t, "../../docs/guides/containers.md") + testkit.Read(t, "../../docs/guides/container-recovery.md")
 	for _, name := range []string{"compose.yaml", "kubernetes.yaml"} {
-		// The first line refers to the guide.
-		_, content, _ := strings.Cut(testkit.Read(t, "../../packaging/containers/"+name), "\n")
-		if !strings.Contains(page, "```yaml\n"+content+"```\n") {
-			t.Errorf("docs/reference/containers.md does not show the current packaging/containers/%s", name)
+		testkit.Contains(t, guides, "`packaging/containers/"+name+"`")
+		testkit.Contains(t, testkit.Read(t, dir+name), "docs/guides/containers.md")
+	}
+	for _, script := range []string{"compose-admin", "kubernetes-admin"} {
+		help := testkit.Output(t, dir+script, "--help")
+		offered := regexp.MustCompile(`(?m)^  ([a-z-]+) `).FindAllStringSubmatch(help, -1)
+		if len(offered) == 0 {
+			t.Fatalf("%s offers no command:\n%s", script, help)
+		}
+		for _, command := range offered {
+			testkit.Contains(t, guides, "./"+script+" "+command[1])
+		}
+		for _, command := range regexp.MustCompile(`\./`+script+` ([a-z-]+)`).FindAllStringSubmatch(guides, -1) {
+			testkit.Contains(t, help, "\n  "+command[1]+" ")
 		}
 	}
 }

@@ -170,11 +170,11 @@ func (r reader) typed(command string, lines int) string {
 	return r.run(asReader("export KVCTL_COMMAND_TIMEOUT=1m ETCDCTL_COMMAND_TIMEOUT=1m; " + command))
 }
 
-// compare checks a command's output, unless the document abridges it or it contains times.
+// compare checks a command's output, unless the document abridges it.
 func (r reader) compare(command, shown, got string) {
 	r.t.Helper()
-	varies := strings.Contains(shown, "...") || strings.Contains(command, "backup list")
-	if !varies && strings.Join(strings.Fields(got), " ") != strings.Join(strings.Fields(shown), " ") {
+	abridged := strings.Contains(shown, "...")
+	if !abridged && strings.Join(strings.Fields(got), " ") != strings.Join(strings.Fields(shown), " ") {
 		r.t.Fatalf("%s\n--- the text shows\n%s\n--- it prints\n%s", command, shown, got)
 	}
 }
