@@ -130,7 +130,7 @@ func caRows() []jsonoutput.Row {
 		{Command: "client-certificate --renew", Script: "kvctl -w json client-certificate --renew --dir=app", Schema: renewalOutput{}},
 		{
 			Command: "cluster certificates", Script: "kvctl -w json cluster certificates", Schema: []listedCertificate{},
-			Note: "See [Certificates](certificates.md)",
+			Note: "See [the list of certificates](../guides/built-in-ca.md#the-list-of-certificates)",
 		},
 		{
 			Command: "cluster certificates --export", Script: "kvctl -w json cluster certificates --export=exported",

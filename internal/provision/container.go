@@ -54,7 +54,7 @@ func (o *Options) getenv(name string) string {
 
 // errNoConfigFile means that a command has to change settings, but has no file for them.
 var errNoConfigFile = errors.New("this command has to write the member's settings, but there is no configuration file; " +
-	"name a writable one with --config-file, or set the member's name and URLs in KVD_ variables, as the container guide shows")
+	"name a writable one with --config-file, or set the member's name and URLs in KVD_ variables, as the example Compose file does")
 
 // askForStartAndRejoin ends a recovery without a configuration file. It cannot rely on a second run for the
 // next steps, because the member may have no local socket.

@@ -1,5 +1,5 @@
 # Prometheus alerting rules for kvd. They expect one job per cluster, with a job name that begins
-# with "kvd". docs/guides/troubleshooting.md has an entry for each alert. kvd exports the etcd_ and
+# with "kvd". docs/guides/troubleshooting.md leads to their procedures. kvd exports the etcd_ and
 # grpc_server_ metrics under their etcd names, so alerts written for etcd also work.
 groups:
   - name: kvd-cluster

@@ -55,8 +55,9 @@ These metrics have the same names as in etcd. kvd also exports etcd's families %
 %s
 ## Alerts
 
-An alert fires when its expression has been true for the given duration. [Troubleshooting](../guides/troubleshooting.md#alerts) says
-what to do about each one. For brevity, the expressions omit the selector %s.
+An alert fires when its expression has been true for the given duration. Its description in the rules file says what to
+check first, and [Troubleshooting](../guides/troubleshooting.md#alerts) leads to the procedures.
+For brevity, the expressions omit the selector %s.
 
 %s`
 
