@@ -158,7 +158,10 @@ func (k exchange) hold(t *testing.T, a, b *fake, dir, longer string, run func(*t
 	if strings.HasPrefix(k.source, "snapshot save ") {
 		asked = slices.DeleteFunc(asked, func(call string) bool { return strings.HasSuffix(call, ".Status {}") })
 	}
-	return k.format(asked, r, strings.NewReplacer(a.addr, "$A", b.addr, "$B", dir, ""))
+	return k.format(asked, r, strings.NewReplacer(a.addr, "$A", b.addr, "$B", dir, "",
+		// etcdctl's older flag library quotes Go's errors for an invalid value.
+		`flag: strconv.ParseInt: parsing "x": invalid syntax`, "flag: must be an integer",
+		`flag: time: invalid duration "x"`, `flag: must be a duration like "30s" or "5m"`))
 }
 
 // difference shows the first lines in which two texts differ.

@@ -80,8 +80,8 @@ func TestTopSumsUsageAcrossMembers(t *testing.T) {
 	r := runWith(nil, "", []string{"top", "--users", "--time=1ms", "--endpoints", endpoints})
 	want := `Busiest callers of 2 members, watched for 2s:
 CALLER         CALLS/S  IN/S    OUT/S   BUSY/S  CONNECTIONS  WATCHES  LEASES  MEMORY
-user a\x09b    3,000    4.0 kB  5.0 MB  250ms   4            6        8       10 B
-host 10.0.0.1  1        0 B     0 B     0s      2            0        0       0 B
+user a\x09b    3,000.0  4.0 kB  5.0 MB  250ms   4            6        8       10 B
+host 10.0.0.1  1.0      0 B     0 B     0s      2            0        0       0 B
 `
 	if r.code != 0 || r.out != want || r.errs != "Skipping endpoint "+etcd+": "+apiclient.ErrNoUsage.Error()+"\n" {
 		t.Errorf("%d\n%s%s", r.code, r.out, r.errs)

@@ -86,6 +86,8 @@ type oddCall struct {
 	// late is true if the request ends at its deadline. In grpc-go, a timer and the handler then
 	// race to end it. The test expects the response that grpc-go sends if the handler wins.
 	late bool
+	// etcd is the response of the grpc-go in etcd 3.7, if later versions of that library send another.
+	etcd []string
 }
 
 const deadlinePassed = ":status: 200; content-type: application/grpc; grpc-message: context deadline exceeded; grpc-status: 4"
@@ -105,6 +107,8 @@ func gzipped(data string) string {
 
 func oddCalls() []oddCall {
 	one := grpcMessage(0, "one")
+	const header = ":status: 200; content-type: application/grpc"
+	served := []string{header, "data of 8 bytes 00000000036f6e65", "grpc-message: ; grpc-status: 0"}
 	return []oddCall{
 		{what: "an ordinary call", body: one},
 		{what: "an empty message", body: grpcMessage(0, "")},
@@ -133,14 +137,17 @@ func oddCalls() []oddCall {
 		{what: "a too long timeout", fields: []string{"grpc-timeout", "999999999H"}, body: one},
 		{what: "a deadline that passes", fields: []string{"grpc-timeout", "50m", "wait", "x"}, body: one, late: true},
 		{what: "a deadline that passes before the message", fields: []string{"grpc-timeout", "50m"}, open: true, late: true},
-		{what: "a piece of a head", body: one[:3]},
-		{what: "a piece of a message", body: one[:6]},
+		{what: "a piece of a head", body: one[:3], etcd: []string{header + "; grpc-message: EOF; grpc-status: 2"}},
+		{what: "a piece of a message", body: one[:6], etcd: []string{header + "; grpc-message: unexpected EOF; grpc-status: 2"}},
 		{what: "a long message", body: grpcMessage(0, strings.Repeat("x", oddMax+1))},
 		{what: "a message just short enough", body: grpcMessage(0, strings.Repeat("x", oddMax))},
 		{what: "a message that is announced only", body: []byte{0, 255, 255, 255, 255}, open: true},
-		{what: "two messages", body: slices.Concat(one, one)},
+		{what: "two messages", body: slices.Concat(one, one), etcd: served},
 		{what: "two messages in a stream of one", fields: []string{":path", HealthWatch}, body: slices.Concat(one, one)},
-		{what: "a piece of a head in a stream", fields: []string{":path", Watch}, body: one[:3]},
+		{
+			what: "a piece of a head in a stream", fields: []string{":path", Watch}, body: one[:3],
+			etcd: []string{header + "; name: echo", "end: of echo; grpc-message: ; grpc-status: 0"},
+		},
 		{what: "two messages in a stream", fields: []string{":path", Watch}, body: slices.Concat(one, one)},
 		{what: "a piece in a stream", fields: []string{":path", Watch}, body: one[:6]},
 		{what: "a long message in a stream", fields: []string{":path", Watch}, body: grpcMessage(0, strings.Repeat("x", oddMax+1))},
@@ -154,7 +161,7 @@ func oddCalls() []oddCall {
 		{what: "identity", fields: []string{"grpc-encoding", "identity"}, body: one},
 		{what: "an unknown encoding", fields: []string{"grpc-encoding", "zip"}, body: one},
 		{what: "a stream of an unknown encoding", fields: []string{":path", Watch, "grpc-encoding", "zip"}, body: one},
-		{what: "a response before the end", body: one, open: true},
+		{what: "a response before the end", body: one, open: true, etcd: served},
 		{what: "an unknown method before the end", fields: []string{":path", "/a.B/C"}, open: true},
 	}
 }
@@ -257,8 +264,10 @@ func TestResponsesToUnusualCallsMatchGRPCGo(t *testing.T) {
 			if c.late && slices.Equal(got, []string{"reset: CANCEL"}) {
 				continue // The machine is so busy that the handler took longer than deadlineGrace.
 			}
-			want := []string{deadlinePassed}
-			if !c.late {
+			want := c.etcd
+			if c.late {
+				want = []string{deadlinePassed}
+			} else if want == nil {
 				want = c.send(t, them)
 			}
 			if !slices.Equal(got, want) {
