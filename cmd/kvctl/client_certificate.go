@@ -45,8 +45,8 @@ creates the user if necessary. Run it on a member that holds the CA keys.
 The command writes NAME.crt, NAME.key and ca.crt, readable only by their owner. Run it
 again to renew the certificate. In the first third of its lifetime, the certificate stays
 the same unless its CA or --ttl has changed. Renewal keeps the owner and mode of the files,
-and the private key unless that is revoked. Restart the application afterward, because
-many read the files only once.
+and the private key unless the certificate is revoked or expired. Restart the application
+afterward, because many read the files only once.
 
 With --renewable, the application's host can renew the certificate itself. Copy the
 directory to /etc/kvctl/NAME there, and enable kvd-renew@NAME.timer. That timer runs this
@@ -278,7 +278,7 @@ func (s *session) adviseDeployment(files *adminclient.ClientFiles) {
 		s.warnf("Warning: the files may not work at every member.%s\n", ports)
 	}
 	if files.KeyReplaced {
-		s.warnf("%s has a new key, because a certificate for the previous one was revoked.\n", files.Key)
+		s.warnf("%s has a new key, because the previous certificate was revoked, expired or outdated. Deploy it too.\n", files.Key)
 	}
 	if files.Unchanged {
 		s.warnf("The files were up to date, and have not changed.\n")

@@ -3,6 +3,7 @@ package adminclient
 import (
 	"bytes"
 	"crypto/x509"
+	"crypto/x509/pkix"
 	"encoding/pem"
 	"errors"
 	"fmt"
@@ -23,7 +24,7 @@ type ClientFiles struct {
 	NotAfter      time.Time
 	Renewed       bool // an existing certificate or trust bundle has changed
 	Unchanged     bool // the files were up to date
-	KeyReplaced   bool // the previous key was revoked
+	KeyReplaced   bool // the previous key was revoked, or may have been
 	Ports         []ClientPort
 }
 
@@ -49,27 +50,27 @@ func (d OutputDir) HasRenewable(user string) bool {
 }
 
 // IssueClient obtains a client certificate and writes USER.crt, USER.key and ca.crt. If USER.key exists, the
-// certificate is issued for that key, unless the key is revoked. Files that are up to date are not written.
+// certificate is issued for that key, unless the key may be revoked. Files that are up to date are not written.
 func (c Client) IssueClient(out OutputDir, user string, validity time.Duration, renewable bool) (*ClientFiles, error) {
 	key, csr, err := out.key(user+".key", user)
 	if err != nil {
 		return nil, fileError(err)
 	}
-	// The signer checks this too, but a stored record whose serial number is entirely random does not identify its key.
-	if isReused := key.text == nil; isReused && out.has(user+".crt") && renewable && !out.HasRenewable(user) {
-		return nil, clientcert.ErrMixedKinds
-	}
 	sign := func(csr []byte) (ClientCertificate, error) { return c.signClient(csr, user, validity, renewable) }
 	return key.certify(user, csr, sign, func() ([]byte, []byte, error) { return newClientKey(user) })
 }
 
-// certify obtains a certificate for the key, or for one from newKey if the key is revoked, and writes the files.
+// certify obtains a certificate for the key, or for one from newKey if the key may be revoked, and writes the files.
 func (k *unsavedKey) certify(
 	user string, csr []byte, sign func(csr []byte) (ClientCertificate, error), newKey func() (text, csr []byte, err error),
 ) (*ClientFiles, error) {
 	out := k.dir
 	files := &ClientFiles{Cert: out.Path(user + ".crt"), Key: out.Path(k.name), CA: out.Path("ca.crt")}
-	issued, err := sign(csr)
+	var issued ClientCertificate
+	err := k.checkReusable(files.Cert, csr)
+	if err == nil {
+		issued, err = sign(csr)
+	}
 	if errors.Is(err, clientcert.ErrKeyRevoked) {
 		files.KeyReplaced = true
 		k.text, csr, err = newKey()
@@ -90,11 +91,50 @@ func (k *unsavedKey) certify(
 		return files, nil
 	}
 	files.Renewed = out.has(user + ".crt")
-	if err := k.save(); err != nil {
-		return nil, fileError(err)
+	steps := []func() error{
+		k.save,
+		func() error { return out.write("ca.crt", issued.Clients) },
+		func() error { return out.write(user+".crt", issued.Certificate) },
 	}
-	return files, fileError(errors.Join(out.write("ca.crt", issued.Clients), out.write(user+".crt", issued.Certificate)))
+	if !files.Renewed { // After an interruption, the next run would reject a key without a certificate.
+		slices.Reverse(steps)
+	}
+	for _, write := range steps {
+		if err := write(); err != nil {
+			return nil, fileError(err)
+		}
+	}
+	return files, nil
 }
+
+// checkReusable returns ErrKeyRevoked if the stored key may have been revoked without the signer's knowledge. Signers
+// exchange only unexpired records, and recognize a key only by a serial number that names it.
+//
+// A key is replaced only if the certificate beside it comes from a built-in CA, because any other may have further uses.
+func (k *unsavedKey) checkReusable(certPath string, csr []byte) error {
+	if k.text != nil {
+		return nil
+	}
+	certs, err := pemfile.ReadCertificates(certPath)
+	if err != nil {
+		return fileError(fmt.Errorf("cannot tell whether %s is revoked without its certificate (%w); "+
+			"move the key away or choose another directory", k.dir.Path(k.name), err))
+	}
+	request, err := x509.ParseCertificateRequest(csr)
+	if err != nil {
+		return err
+	}
+	cert := certs[0]
+	namesKey := clientcert.SerialOf(cert).Key() == clientcert.IdentifyKey(request.RawSubjectPublicKeyInfo)
+	isExpired := !time.Now().Before(cert.NotAfter)
+	if isBuiltInCA(cert.Issuer) && (isExpired || !namesKey) {
+		return clientcert.ErrKeyRevoked
+	}
+	return nil
+}
+
+// isBuiltInCA reports whether a name belongs to the built-in client CA of any cluster.
+func isBuiltInCA(name pkix.Name) bool { return strings.HasPrefix(name.CommonName, "kvd clients ") }
 
 // withCertificatesOf appends the certificates of a file to a PEM text that lacks their keys. It omits earlier
 // built-in CAs, whose keys may have been stolen.
@@ -103,7 +143,7 @@ func withCertificatesOf(path string, text []byte) []byte {
 	blocks := pemfile.Blocks(text)
 	for _, cert := range present {
 		hasKey := func(b *pem.Block) bool { return bytes.Contains(b.Bytes, cert.RawSubjectPublicKeyInfo) }
-		if !slices.ContainsFunc(blocks, hasKey) && !strings.HasPrefix(cert.Subject.CommonName, "kvd clients ") {
+		if !slices.ContainsFunc(blocks, hasKey) && !isBuiltInCA(cert.Subject) {
 			text = append(text, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert.Raw})...)
 		}
 	}

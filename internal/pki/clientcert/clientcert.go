@@ -98,7 +98,7 @@ func IsRenewablePEM(text []byte) bool {
 var ErrMixedKinds = errors.New("a key cannot have both ordinary and renewable certificates; to change the kind, " +
 	"use an empty directory to get a new key, and revoke the old certificate by its serial number once it is replaced")
 
-// ErrKeyRevoked rejects a request for a key that has had a revoked certificate.
+// ErrKeyRevoked rejects a key that has had, or may have had, a revoked certificate.
 var ErrKeyRevoked = errors.New("a certificate for this key is revoked")
 
 // Backdating is how long before its issuance a certificate becomes valid, because the hosts' clocks differ.
