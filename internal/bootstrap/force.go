@@ -54,7 +54,7 @@ func (m *Member) forceNew(ctx context.Context, o *Options, mayBeCopy bool) error
 		log.Info("forcing restart member", "commit-index", hard.GetCommit())
 		return nil
 	}
-	isCopy, err := m.checkMayForce(ctx, o, members.View(), last, mayBeCopy)
+	isCopy, err := m.checkMayForce(ctx, o, commit, last, mayBeCopy)
 	if err := cmp.Or(ctx.Err(), err); err != nil {
 		return err
 	}
@@ -82,9 +82,15 @@ func (m *Member) forceNew(ctx context.Context, o *Options, mayBeCopy bool) error
 }
 
 // checkMayForce asks the other members, as the request or the option requires. last is the end of the WAL.
-func (m *Member) checkMayForce(
-	ctx context.Context, o *Options, members member.View, last uint64, mayBeCopy bool,
-) (isCopy bool, _ error) {
+func (m *Member) checkMayForce(ctx context.Context, o *Options, commit, last uint64, mayBeCopy bool) (isCopy bool, _ error) {
+	stored, err := readStoredMembership(m.Store)
+	if err != nil {
+		return false, err
+	}
+	members, err := stored.catchUp(m.ID, m.Log, commit, last)
+	if err != nil {
+		return false, err
+	}
 	self, _ := members.Member(m.ID)
 	check := forceCheck{o, m.ID, m.Cluster}
 	switch {
@@ -216,13 +222,19 @@ func configuration(log *wal.Log, start *raftpb.ConfState, commit uint64) (votes,
 	return votes, removed, err
 }
 
+// entryReader is an open WAL, or one that wal.Check has read.
+type entryReader interface {
+	FirstIndex() (uint64, error)
+	Entries(lo, hi, size uint64) ([]*raftpb.Entry, error)
+}
+
 // eachEntry calls visit for the WAL's entries up to index last, and stops at the first error.
 func eachEntry(log *wal.Log, last uint64, visit func(*raftpb.Entry) error) error {
 	return eachEntryAfter(log, 0, last, visit)
 }
 
 // eachEntryAfter is like eachEntry, but skips the entries up to index after.
-func eachEntryAfter(log *wal.Log, after, last uint64, visit func(*raftpb.Entry) error) error {
+func eachEntryAfter(log entryReader, after, last uint64, visit func(*raftpb.Entry) error) error {
 	first, err := log.FirstIndex()
 	if err != nil {
 		return err

@@ -194,10 +194,7 @@ func (m *Member) checkRequest(ctx context.Context, o *Options, members member.Vi
 	}
 	others := survey.Hosts(ctx, o.Peers, self, nil)
 	survivor := survey.Survivor{Observer: self, Removed: members.RemovedIDs(), Log: peer.LogEnd{Term: term, Index: last}}
-	objection, by := survivor.Objection(others)
-	// The database may lack voters that the WAL adds, so it cannot show that this member is the only voter.
-	seemsOnlyVoter := objection == survey.RestoresQuorum && by.ID == m.ID
-	if objection != "" && !seemsOnlyVoter {
+	if objection, by := survivor.Objection(others); objection != "" {
 		return fmt.Errorf("%w: %s %s", errOutdatedRequest, by, objection)
 	}
 	if _, err := o.Paths().readRequest(); err != nil || ctx.Err() != nil { // The survey can take seconds.

@@ -34,13 +34,15 @@ const (
 type OldMember struct {
 	ID       member.ID        // 0 if unreadable
 	Cluster  member.ClusterID // valid if ID is
-	Members  []member.Member  // the last membership in the database
+	Members  []member.Member  // the last membership in the database; see also CatchUp
 	Removed  []member.ID      // the members that the database records as removed
 	Revision int64            // of the database; 0 if unknown
 	Errors   []error          // errors from reading the fields above
 	Paths    []string         // its directories; empty if none remain
 	log      string           // path of the WAL, which may not exist
 	member   string           // path of the member directory, which may not exist
+	snap     string           // path of the directory of the database
+	stored   storedMembership // zero if unreadable
 	locks    []*os.File
 }
 
@@ -59,7 +61,7 @@ func Inspect(o Options) (_ *OldMember, err error) {
 	if kind == datadir.Proxy {
 		return nil, fmt.Errorf("%s contains the state of a proxy: %w", o.DataDir, ErrNotAMember)
 	}
-	m := &OldMember{log: o.Paths().Log, member: o.Paths().Member}
+	m := &OldMember{log: o.Paths().Log, member: o.Paths().Member, snap: o.Paths().Snap}
 	defer func() {
 		if err != nil {
 			m.Release()
@@ -85,8 +87,11 @@ func Inspect(o Options) (_ *OldMember, err error) {
 	} else if len(m.Paths) > 0 {
 		m.Errors = append(m.Errors, fmt.Errorf("read the member ID from the WAL: %w", err))
 	}
-	m.Members, m.Removed, err = lastMembers(o.Paths().Database)
+	stored, err := lastMembership(o.Paths().Database)
 	if err == nil {
+		m.stored = stored
+		m.Members = slices.Clone(stored.members.Members())
+		m.Removed = stored.members.View().RemovedIDs()
 		m.Revision = lastRevision(o.Paths().Database)
 	} else if !errors.Is(err, os.ErrNotExist) {
 		m.Errors = append(m.Errors, fmt.Errorf("read the membership: %w", err))
@@ -117,21 +122,17 @@ func (m *OldMember) lockShared(paths ...string) error {
 	return nil
 }
 
-// lastMembers reads the membership from a database that may be corrupt.
-func lastMembers(path string) (members []member.Member, removed []member.ID, err error) {
+// lastMembership reads the membership from a database that may be corrupt.
+func lastMembership(path string) (s storedMembership, err error) {
 	if _, err := os.Stat(path); err != nil {
-		return nil, nil, err
+		return s, err
 	}
 	file, err := store.Open(path, store.Options{ReadOnly: true})
 	if err != nil {
-		return nil, nil, err
+		return s, err
 	}
 	defer func() { err = errors.Join(err, file.Close()) }()
-	membership, err := readMembers(file)
-	if err != nil {
-		return nil, nil, err
-	}
-	return slices.Clone(membership.View().Members()), membership.View().RemovedIDs(), nil
+	return readStoredMembership(file)
 }
 
 // lastRevision returns the revision of a database, or 0 if it cannot be read.

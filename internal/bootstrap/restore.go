@@ -116,7 +116,11 @@ func (p Paths) SetAsideWithPeers(id member.ID) bool {
 		if was, err := wal.IdentityOf(filepath.Join(dir, "wal")); err == nil && member.ID(was.Member) != id {
 			return false // This avoids reading the database.
 		}
-		all, _, _ := lastMembers(filepath.Join(dir, "snap", "db"))
+		stored, err := lastMembership(filepath.Join(dir, "snap", "db"))
+		if err != nil {
+			return false
+		}
+		all := stored.members.Members()
 		return len(all) > 1 && slices.ContainsFunc(all, func(m member.Member) bool { return m.ID == id })
 	})
 }

@@ -196,10 +196,14 @@ func (s setup) readLocalState(ctx context.Context) (l localState, err error) {
 	case err != nil:
 		return l, err
 	default:
+		err := old.CatchUp()
 		old.Release()
+		if errors.Is(err, vfs.ErrLocked) { // Another command is reading the WAL, which is no sign of damage.
+			return l, withRepeatHint(err)
+		}
 		l.members = old.Members
 		l.removed = old.Removed
-		l.damage = errors.Join(old.Errors...)
+		l.damage = cmp.Or(errors.Join(old.Errors...), err)
 		record, _ := paths.ReadRecovery() // zero on error
 		l.isPending = record.Restored && len(l.members) == 1 && vfs.Exists(paths.ForceRequest())
 	}

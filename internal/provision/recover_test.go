@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/bootstrap"
 	"kvd/internal/cluster/survey"
@@ -220,6 +221,35 @@ func TestRecoveryReachesItsPromptIfTheMemberStartsMeanwhile(t *testing.T) {
 		}
 	}
 	testkit.Must(t, h.recover(ctx, ""))
+}
+
+func TestRecoverySeesMembershipChangesThatOnlyTheWALHas(t *testing.T) {
+	t.Parallel()
+	remove := func(id member.ID) member.Change { return member.Change{Type: raftpb.ConfChangeRemoveNode, ID: id} }
+	add := member.Change{Type: raftpb.ConfChangeAddNode, ID: 6, Member: member.Member{PeerURLs: []string{"http://" + testkit.FreeAddress(t)}}}
+	for name, c := range map[string]struct {
+		changes []member.Change
+		commit  uint64
+		want    string
+	}{
+		"committed removals":      {[]member.Change{remove(4), remove(5)}, 3, "are a quorum"},
+		"an uncommitted removal":  {[]member.Change{remove(4), remove(5)}, 2, "has no quorum"},
+		"an uncommitted addition": {[]member.Change{add}, 1, add.Member.PeerURLs[0] + ": does not respond"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			h := newStrandedHost(t)
+			log := testkit.Value(wal.Open(h.layout.Paths().Log, wal.Options{SegmentBytes: 64 << 10}))(t)
+			var entries []*raftpb.Entry
+			for i, change := range c.changes {
+				data := testkit.Value(proto.Marshal(change.Entry(1)))(t)
+				entries = append(entries, &raftpb.Entry{Term: new(uint64(1)), Index: new(uint64(i + 2)), Type: raftpb.EntryConfChange.Enum(), Data: data})
+			}
+			hard := &raftpb.HardState{Term: new(uint64(1)), Vote: new(uint64), Commit: &c.commit}
+			testkit.Must(t, errors.Join(log.Append(hard, entries, true), log.Close()))
+			err := h.recover(t.Context(), "")
+			testkit.Contains(t, fmt.Sprint(h.String(), err), c.want)
+		})
+	}
 }
 
 func TestRecoveryActsOnlyOnPresentEvidence(t *testing.T) {

@@ -293,7 +293,7 @@ func TestThePreviousReleaseStartsWithTheFilesOfThisVersion(t *testing.T) {
 	one.KvdCluster("create", "--auto-rejoin", "--autopilot")
 	formCluster(t, one, lost)
 	lost.Kill()
-	one.Stop() // The command reads the members from the database, which may lack the promotion after a kill.
+	one.Kill()
 	one.KvdCluster("recover")
 	hosts = formCluster(t, slices.Delete(hosts, 1, 2)...)
 	members := one.MustKvctl("member", "list")

@@ -28,6 +28,14 @@ func (h *Health) Term(index uint64) (term uint64, ok bool) {
 	return term, err == nil
 }
 
+// FirstIndex is like Log.FirstIndex.
+func (h *Health) FirstIndex() (uint64, error) { return h.view.FirstIndex() }
+
+// Entries is like Log.Entries. It reads the files again, so the log must not have been opened since Check.
+func (h *Health) Entries(lo, hi, size uint64) ([]*raftpb.Entry, error) {
+	return h.view.Entries(lo, hi, size)
+}
+
 // Check reads the log in dir as Open does, and returns the same errors, but changes nothing.
 // It fails if another process has the log open.
 func Check(dir string, o Options) (h Health, err error) {
