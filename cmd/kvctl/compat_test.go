@@ -124,6 +124,7 @@ func compareTwins(t *testing.T, all []*twin, line string, s step) (differ []stri
 		if w.kvd && s.etcdOnly {
 			continue
 		}
+		want.errs, got.errs = rewordFlagErrors(want.errs), rewordFlagErrors(got.errs)
 		if w.kvd && s.shared { // Mask numbers that differ between the two servers.
 			for _, text := range []*string{&want.out, &got.out, &want.errs, &got.errs} {
 				*text = anyNumber.ReplaceAllString(*text, "N")

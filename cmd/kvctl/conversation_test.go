@@ -158,10 +158,16 @@ func (k exchange) hold(t *testing.T, a, b *fake, dir, longer string, run func(*t
 	if strings.HasPrefix(k.source, "snapshot save ") {
 		asked = slices.DeleteFunc(asked, func(call string) bool { return strings.HasSuffix(call, ".Status {}") })
 	}
-	return k.format(asked, r, strings.NewReplacer(a.addr, "$A", b.addr, "$B", dir, "",
-		// etcdctl's older flag library quotes Go's errors for an invalid value.
+	r.errs = rewordFlagErrors(r.errs)
+	return k.format(asked, r, strings.NewReplacer(a.addr, "$A", b.addr, "$B", dir, ""))
+}
+
+// rewordFlagErrors translates the errors of etcdctl's older flag library, which quotes those of Go, into kvctl's.
+func rewordFlagErrors(text string) string {
+	return strings.NewReplacer(
 		`flag: strconv.ParseInt: parsing "x": invalid syntax`, "flag: must be an integer",
-		`flag: time: invalid duration "x"`, `flag: must be a duration like "30s" or "5m"`))
+		`flag: time: invalid duration "x"`, `flag: must be a duration like "30s" or "5m"`,
+	).Replace(text)
 }
 
 // difference shows the first lines in which two texts differ.
