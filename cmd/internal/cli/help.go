@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"regexp"
 	"strings"
+	"text/tabwriter"
 	"unicode/utf8"
 
 	"github.com/spf13/cobra"
@@ -44,7 +45,7 @@ func WrapHelp(text string) string {
 
 	var out []string
 	var inCommands bool
-	lines := strings.Split(text, "\n")
+	lines := strings.Split(withPlainSwitches(text), "\n")
 	for i := 0; i < len(lines); i++ {
 		line := lines[i]
 		if line != "" && line[0] != ' ' {
@@ -75,6 +76,22 @@ func WrapHelp(text string) string {
 		}
 	}
 	return strings.Join(out, "\n")
+}
+
+// withPlainSwitches removes the "[=true|false]" that pflag appends to each Boolean flag, and aligns the tables again.
+func withPlainSwitches(text string) string {
+	table := regexp.MustCompile(`(?m)(^ +-\S.*\n)+`)
+	flagColumn := regexp.MustCompile(`(?m)^( +-\S.*?)(\[=true\|false\])? {2,}`)
+	return table.ReplaceAllStringFunc(text, func(rows string) string {
+		if !strings.Contains(rows, "[=true|false]") {
+			return rows
+		}
+		var aligned strings.Builder
+		w := tabwriter.NewWriter(&aligned, 0, 0, 3, ' ', 0)
+		fmt.Fprint(w, flagColumn.ReplaceAllString(rows, "$1\t"))
+		w.Flush() //nolint:errcheck // A strings.Builder cannot fail.
+		return aligned.String()
+	})
 }
 
 // isProse reports whether a line belongs to a paragraph, as opposed to an example or a table.

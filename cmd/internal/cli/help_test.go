@@ -14,6 +14,7 @@ func TestHelpWrapsAtWordBoundaries(t *testing.T) {
 		"a flag":      {"Flags:\n  -n, --name string   " + words(13), "Flags:\n  -n, --name string   " + words(11) + pad(22) + words(2)},
 		"a default":   {"      --name string   " + words(9) + ` (default "a b")`, "      --name string   " + words(9) + pad(22) + `(default "a b")`},
 		"a reference": {"      --name string   " + words(11) + " --other", "      --name string   " + words(10) + pad(22) + "word --other"},
+		"a switch":    {"  -y, --yes[=true|false]   go\n      --name string        who\n", "  -y, --yes           go\n      --name string   who\n"},
 		"a wide flag": {wide + "   word", wide + pad(10) + "word"},
 		"a command":   {"Available Commands:\n  get " + words(16), "Available Commands:\n  get " + words(15) + pad(6) + "word"},
 		"a term":      {"  a, b  " + words(15), "  a, b  " + words(14) + pad(8) + "word"},
