@@ -188,7 +188,7 @@ func TestDefaultsAreTyped(t *testing.T) {
 	if u := c.Cluster.Initial.Members["default"]; len(u) != 1 || u[0].Host != "localhost:2380" {
 		t.Errorf("cluster %+v", c.Cluster.Initial)
 	}
-	if !c.Gates.On(FastLeaseKeepAlive) || !c.Gates.On(InitialCorruptCheck) || !c.Gates.On(LeaseCheckpoint) || c.Gates.On(LeaseCheckpointPersist) {
+	if !c.Gates.On(FastLeaseKeepAlive) || !c.Gates.On(InitialCorruptCheck) || c.Gates.On(LeaseCheckpoint) || c.Gates.On(LeaseCheckpointPersist) {
 		t.Error("gates")
 	}
 }

@@ -36,10 +36,12 @@ const WatchEagerProgress Gate = "WatchEagerProgress"
 func (g Gate) isBeta() bool { return g == FastLeaseKeepAlive || g == TxnModeWriteWithSharedBuffer }
 
 // onByDefault reports whether a gate is enabled by default. In addition to the beta gates, kvd
-// enables the corruption checks, which detect diverged members, lease checkpoints, which keep a
-// leader change from resetting lease TTLs, and eager progress notifications.
+// enables the corruption checks, which detect diverged members, and eager progress notifications.
+//
+// Lease checkpoints must stay disabled, as in etcd. They are part of the database and of its
+// snapshots, and an etcd without the gate renews a lease only for the time in its checkpoint.
 func (g Gate) onByDefault() bool {
-	return g.isBeta() || g == CompactHashCheck || g == InitialCorruptCheck || g == LeaseCheckpoint || g == WatchEagerProgress
+	return g.isBeta() || g == CompactHashCheck || g == InitialCorruptCheck || g == WatchEagerProgress
 }
 
 func knownGates() []Gate {

@@ -10,16 +10,16 @@ import (
 )
 
 // The expected states are those that etcd 3.7.5 reports in etcd_server_feature_enabled for the same
-// flags, except that the two corruption checks and lease checkpoints are enabled by default, and that
+// flags, except that the two corruption checks are enabled by default, and that
 // WatchEagerProgress is kvd's own.
 func TestGateStatesMatchEtcd(t *testing.T) {
 	for given, want := range map[string]string{
-		"":              "CompactHashCheck FastLeaseKeepAlive InitialCorruptCheck LeaseCheckpoint TxnModeWriteWithSharedBuffer WatchEagerProgress",
-		"AllBeta=false": "CompactHashCheck InitialCorruptCheck LeaseCheckpoint WatchEagerProgress",
+		"":              "CompactHashCheck FastLeaseKeepAlive InitialCorruptCheck TxnModeWriteWithSharedBuffer WatchEagerProgress",
+		"AllBeta=false": "CompactHashCheck InitialCorruptCheck WatchEagerProgress",
 		"InitialCorruptCheck=false,LeaseCheckpoint=true": "CompactHashCheck FastLeaseKeepAlive LeaseCheckpoint TxnModeWriteWithSharedBuffer WatchEagerProgress",
 		"CompactHashCheck=false,AllAlpha=true":           "AllAlpha FastLeaseKeepAlive InitialCorruptCheck LeaseCheckpoint LeaseCheckpointPersist PriorityRequest SetMemberLocalAddr StopGRPCServiceOnDefrag TxnModeWriteWithSharedBuffer WatchEagerProgress",
 		"AllAlpha=true":                                  "AllAlpha CompactHashCheck FastLeaseKeepAlive InitialCorruptCheck LeaseCheckpoint LeaseCheckpointPersist PriorityRequest SetMemberLocalAddr StopGRPCServiceOnDefrag TxnModeWriteWithSharedBuffer WatchEagerProgress",
-		"AllBeta=true":                                   "AllBeta CompactHashCheck FastLeaseKeepAlive InitialCorruptCheck LeaseCheckpoint TxnModeWriteWithSharedBuffer WatchEagerProgress",
+		"AllBeta=true":                                   "AllBeta CompactHashCheck FastLeaseKeepAlive InitialCorruptCheck TxnModeWriteWithSharedBuffer WatchEagerProgress",
 		"AllAlpha=false":                                 "FastLeaseKeepAlive TxnModeWriteWithSharedBuffer",
 	} {
 		var g Gates
@@ -45,8 +45,8 @@ func TestGateStatesMatchEtcd(t *testing.T) {
 func TestExplainListsEnabledGates(t *testing.T) {
 	read := func(string) ([]byte, error) { return nil, os.ErrNotExist }
 	for _, c := range []struct{ flag, want string }{
-		{"--name=a", "CompactHashCheck=true,FastLeaseKeepAlive=true,InitialCorruptCheck=true,LeaseCheckpoint=true,TxnModeWriteWithSharedBuffer=true,WatchEagerProgress=true"},
-		{"--feature-gates=InitialCorruptCheck=false", "CompactHashCheck=true,FastLeaseKeepAlive=true,LeaseCheckpoint=true,TxnModeWriteWithSharedBuffer=true,WatchEagerProgress=true"},
+		{"--name=a", "CompactHashCheck=true,FastLeaseKeepAlive=true,InitialCorruptCheck=true,TxnModeWriteWithSharedBuffer=true,WatchEagerProgress=true"},
+		{"--feature-gates=InitialCorruptCheck=false", "CompactHashCheck=true,FastLeaseKeepAlive=true,TxnModeWriteWithSharedBuffer=true,WatchEagerProgress=true"},
 	} {
 		text, _ := Explain([]string{"--config-file=", c.flag}, nil, read)
 		if !strings.Contains(text, c.want+" ") {

@@ -141,7 +141,7 @@ func memberOptions(c *Config) []*option {
 		{
 			name: "feature-gates", value: gates{&c.Gates}, accepts: "list of GATE=true or GATE=false",
 			help: "Enables or disables alpha and beta features. The feature gates are: " + gateNames() +
-				". Unlike in etcd, CompactHashCheck, InitialCorruptCheck and LeaseCheckpoint are enabled by default. " +
+				". Unlike in etcd, CompactHashCheck and InitialCorruptCheck are enabled by default. " +
 				"So is WatchEagerProgress, which etcd does not have: for 500 ms after a progress request, it notifies " +
 				"a watch stream of new revisions.",
 		},

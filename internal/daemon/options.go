@@ -246,6 +246,8 @@ func (s *settings) maintenanceOptions() maintenance.Options {
 		DowngradeCheck: c.Checks.DowngradeInterval,
 		CorruptCheck:   c.Checks.CorruptInterval,
 
+		LeaseCheckpoints: c.Gates.On(config.LeaseCheckpoint),
+
 		QuotaBytes:        c.Store.QuotaBytes,
 		IndexQuotaBytes:   s.indexQuota(),
 		ManualDisarm:      !c.Store.AutoDisarm,

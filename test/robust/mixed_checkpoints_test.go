@@ -64,6 +64,9 @@ func TestEtcdLeaderRenewsALeaseThatKvdCheckpointed(t *testing.T) {
 	c := oracle.StartCluster(t, binariesOf(t, "kkk"), oracle.ClusterOptions{})
 	id := grantCheckpointedLease(t, c)
 	c.Members[0].Binary = oracle.Etcd(t)
+	for _, m := range c.Members[1:] {
+		m.Args = append(m.Args, "--feature-gates=LeaseCheckpoint=true")
+	}
 	for _, m := range c.Members {
 		m.Relaunch()
 	}
@@ -74,7 +77,29 @@ func TestEtcdLeaderRenewsALeaseThatKvdCheckpointed(t *testing.T) {
 	waitFullRenewal(t, c.Client(t, 0), id)
 }
 
-// This is the migration guide's remedy for checkpoints that no kvd member could clear.
+// A single member never sees an etcd member, and neither does a snapshot.
+func TestEtcdRenewsInFullOnTheDataOfADefaultKvd(t *testing.T) {
+	t.Parallel()
+	c := oracle.StartCluster(t, binariesOf(t, "k"), oracle.ClusterOptions{Size: 1})
+	id := grantCheckpointedLease(t, c)
+	m := c.Members[0]
+	m.Restart()
+	m.WaitLog("cleared lease checkpoints")
+	snapshot := filepath.Join(t.TempDir(), "snapshot.db")
+	testkit.Output(t, oracle.Etcdctl(t).Path, "--endpoints="+m.ClientURL, "snapshot", "save", snapshot)
+	restored := filepath.Join(t.TempDir(), "restored")
+	testkit.Output(t, oracle.Etcdutl(t).Path, "snapshot", "restore", snapshot,
+		"--data-dir="+restored, "--name="+m.Name, "--initial-cluster="+m.Cluster, "--initial-advertise-peer-urls="+m.PeerURL)
+
+	for _, dir := range []string{m.DataDir, restored} {
+		m.Stop()
+		m.Binary, m.DataDir = oracle.Etcd(t), dir
+		m.Restart()
+		waitFullRenewal(t, c.Client(t, 0), id)
+	}
+}
+
+// The manual tells those who enable the gate in kvd to enable it in etcd too.
 func TestEtcdClearsCheckpointsWithItsFeatureGate(t *testing.T) {
 	t.Parallel()
 	c := oracle.StartCluster(t, binariesOf(t, "k"), oracle.ClusterOptions{Size: 1})

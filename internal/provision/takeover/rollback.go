@@ -119,7 +119,7 @@ func (c command) clearCheckpoints(ctx context.Context, r *record) {
 		err = o.ClearCheckpoints(ctx, bootstrap.Options{DataDir: r.EtcdDataDir, WALDir: settings.Member.WALDir})
 	}
 	if err != nil {
-		c.Printf(`Warning: leases of more than five minutes can expire early; see "Lease checkpoints" in the migration guide: %v`, err)
+		c.Printf("Warning: long leases can expire early unless etcd runs with --feature-gates=LeaseCheckpoint=true: %v", err)
 	}
 }
 

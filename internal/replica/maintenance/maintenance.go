@@ -5,7 +5,7 @@
 // when there is space again, and defragments its database, one member at a time. The package also
 // detects members whose data has diverged, at startup and afterward (HistoryWatch), and verifies
 // the data that a member has copied from another one (VerifyCopy).
-// In a cluster with etcd members, it clears lease checkpoints and warns of unsafe etcd versions.
+// It clears lease checkpoints that etcd could misread, and warns of unsafe etcd versions.
 //
 // The package changes replicated state only by proposing commands. It reaches other members through
 // the Others interface.
@@ -73,6 +73,8 @@ type Options struct {
 	VersionTimeout   time.Duration // timeout for another member's version; default 2 s
 	HashTimeout      time.Duration // timeout for another member's hash, which may read all its data; default 30 s
 	RequestTimeout   time.Duration // timeout for proposals and barriers; default 7 s
+
+	LeaseCheckpoints bool // lease checkpoints are enabled; otherwise the leader clears those that it finds
 
 	QuotaBytes        int64         // quota for Space.Used; 0 or less means no quota
 	IndexQuotaBytes   int64         // quota for the memory of the index; 0 means no quota

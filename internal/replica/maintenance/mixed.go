@@ -49,22 +49,30 @@ func (programs Programs) seesEtcd(members member.View) bool {
 
 // watchMixedCluster handles the hazards of running next to etcd. It runs on followers too, because
 // the leader may be an etcd member.
+//
+// If checkpoints are disabled, the leader also clears those that earlier leaders have written,
+// because etcd may later run on the data or on a snapshot. Once per term is enough for that.
 func (e *env) watchMixedCluster(ctx context.Context) {
 	warned := logOnce{}
+	var clearedTerm uint64
 	for range clock.Polls(ctx, mixedInterval) {
 		v := e.Member.View()
 		e.warnOfSkippedChecks(v, warned)
 		if v.Members.Downgrade().Enabled || e.Programs.seesEtcd(v.Members) {
 			e.clearCheckpoints(ctx)
+			continue
+		}
+		if term := e.leading(); !e.options.LeaseCheckpoints && term > clearedTerm && e.clearCheckpoints(ctx) {
+			clearedTerm = term
 		}
 	}
 }
 
-// clearCheckpoints clears all lease checkpoints. Clearing can only extend a lease, so it is safe
-// for several members to do it at once, or with an outdated view.
-func (e *env) clearCheckpoints(ctx context.Context) {
+// clearCheckpoints clears all lease checkpoints, and reports whether it has succeeded. Clearing can
+// only extend a lease, so it is safe for several members to do it at once, or with an outdated view.
+func (e *env) clearCheckpoints(ctx context.Context) bool {
 	if e.Member.Status().Leader == 0 {
-		return
+		return false
 	}
 	for ids := range slices.Chunk(e.Member.View().Leases.Checkpointed(), clearsPerEntry) {
 		request := &pb.LeaseCheckpointRequest{}
@@ -75,10 +83,11 @@ func (e *env) clearCheckpoints(ctx context.Context) {
 			if ctx.Err() == nil {
 				e.Logger.Warn("failed to clear lease checkpoints, which would shorten leases under an etcd leader; retrying", "error", err)
 			}
-			return
+			return false
 		}
-		e.Logger.Info("cleared lease checkpoints, because an etcd member may become the leader", "leases", len(ids))
+		e.Logger.Info("cleared lease checkpoints, which would shorten leases under an etcd leader", "leases", len(ids))
 	}
+	return true
 }
 
 // warnOfSkippedChecks logs each member that would apply transactions which this member rejects.

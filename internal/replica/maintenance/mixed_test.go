@@ -70,7 +70,7 @@ func TestLeaseCheckpointsAreClearedInMixedCluster(t *testing.T) {
 			if got := Programs(third.program).AllowCheckpoints(c.find(1).View().Members, 1); got != tc.allowed {
 				t.Errorf("%s: checkpoints allowed: %t", tc.name, got)
 			}
-			defer run(t, c.newManager(1, Options{}, func(d *Dependencies) { d.Programs = third.program }))()
+			defer run(t, c.newManager(1, Options{LeaseCheckpoints: true}, func(d *Dependencies) { d.Programs = third.program }))()
 			for _, n := range []int{1, clearsPerEntry + 1} { // The second round stands for checkpoints that were in flight.
 				c.checkpoint(n)
 				time.Sleep(mixedInterval + reactionTime)
@@ -82,6 +82,28 @@ func TestLeaseCheckpointsAreClearedInMixedCluster(t *testing.T) {
 			time.Sleep(time.Minute)
 			if n := c.find(1).View().Applied - before; n != 0 {
 				t.Errorf("%s: %d entries with nothing to clear", tc.name, n)
+			}
+		})
+	}
+}
+
+func TestOnlyALeaderWithoutCheckpointsClearsThoseOfEarlierLeaders(t *testing.T) {
+	for _, enabled := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			c := newCluster(t, 3)
+			defer run(t, c.newManager(1, Options{LeaseCheckpoints: enabled}))()
+			for range 2 {
+				c.elect(3)
+				c.checkpoint(1)
+				time.Sleep(mixedInterval + reactionTime)
+				if c.checkpoints() != 1 {
+					t.Errorf("enabled=%t: a follower has cleared its leader's checkpoint", enabled)
+				}
+				c.elect(1)
+				time.Sleep(mixedInterval + reactionTime)
+				if kept := c.checkpoints() == 1; kept != enabled {
+					t.Errorf("enabled=%t: the leader has kept the checkpoint: %t", enabled, kept)
+				}
 			}
 		})
 	}

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"kvd/internal/sim/kernel"
+	"kvd/internal/sim/plan"
 	"kvd/internal/state/member"
 )
 
@@ -278,6 +279,7 @@ func (h *host) configure(initialCluster, state string) {
 	set(setup.SnapshotCount > 0, "snapshot-count", setup.SnapshotCount)
 	set(setup.SnapshotCount > 0, "snapshot-catchup-entries", setup.SnapshotCount)
 	set(setup.Backup, "backup", []string{backupURL})
+	set(slices.Contains(setup.Clients, plan.LongLeases), "feature-gates", []string{"LeaseCheckpoint=true"})
 	set(setup.AutoRejoin, "auto-rejoin", true)
 	set(setup.Autopilot, "autopilot", true)
 	set(setup.Autopilot, "dead-after", deadAfter.String())

@@ -113,7 +113,7 @@ const (
 	Transactions Client = "transactions"
 	Watches      Client = "watches"
 	Leases       Client = "leases"
-	LongLeases   Client = "long leases" // long enough for checkpoints
+	LongLeases   Client = "long leases" // long enough for checkpoints, which the members then enable
 	Locks        Client = "locks"
 	Balanced     Client = "balanced" // etcd's client, with all endpoints
 	Snapshots    Client = "snapshots"
