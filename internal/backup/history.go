@@ -25,7 +25,9 @@ type Identity struct {
 	Format  int       `json:"format"`
 	Cluster string    `json:"cluster"`
 	HostID  string    `json:"machine,omitempty"` // see hostIDOf in package ship
-	Created time.Time `json:"created"`
+	Created time.Time `json:"created"`           // when the target was claimed; in a rebuilt identity, the time of the newest object
+	// Bootstrapped is the cluster's bootstrap time, or zero if the writer of the identity had none.
+	Bootstrapped time.Time `json:"bootstrapped,omitzero"`
 }
 
 // FormatVersion is the version of the target's layout that this package reads and writes.

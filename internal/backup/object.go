@@ -42,6 +42,8 @@ type Header struct {
 	Run string `json:"run,omitempty"`
 	// Successor is the cluster that wrote the object, if it has replaced Cluster in a restore.
 	Successor string `json:"successor,omitempty"`
+	// Bootstrapped repeats the field of the target's identity, so that a lost identity can be rebuilt.
+	Bootstrapped time.Time `json:"bootstrapped,omitzero"`
 
 	StateOptions *StateOptions `json:"machine,omitempty"` // snapshots only
 	Bytes        int64         `json:"bytes,omitempty"`   // snapshots only: size of the database

@@ -15,7 +15,7 @@ const backupProbeTimeout = 5 * time.Second
 
 // checkBootstrap can reject the first start of an initial member. A backup shows that the cluster has existed, so
 // a member without data has lost it, unless it merely starts later than the others. A cluster that gets past
-// this check still cannot upload to that backup, which began before the cluster's bootstrap time.
+// this check still cannot upload to that backup, because it has a new bootstrap time.
 func (m *memberRole) checkBootstrap(ctx context.Context, isLate func() bool) error {
 	if err := m.checkRootPassword(); err != nil {
 		return err

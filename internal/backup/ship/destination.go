@@ -31,6 +31,8 @@ type destination struct {
 	name    string // the URL without its query
 	metrics targetMetrics
 	log     *slog.Logger
+
+	ownerBootstrapped time.Time // as in the identity of the claimed target
 }
 
 func newDestination(url, cluster string, o Options, m *metrics, log *slog.Logger) (destination, error) {
@@ -48,7 +50,7 @@ func newDestination(url, cluster string, o Options, m *metrics, log *slog.Logger
 
 // newHeader returns a header with the fields that all kinds of object share.
 func (d *destination) newHeader(obj backup.Object, term uint64) backup.Header {
-	h := backup.Header{Cluster: d.archive.Cluster, Name: obj.Name(), Term: term, Run: d.options.Run}
+	h := backup.Header{Cluster: d.archive.Cluster, Bootstrapped: d.ownerBootstrapped, Name: obj.Name(), Term: term, Run: d.options.Run}
 	if d.cluster != h.Cluster {
 		h.Successor = d.cluster
 	}
@@ -68,25 +70,25 @@ type foreignTargetError struct{ error }
 
 func (foreignTargetError) Is(other error) bool { return other == errForeignTarget }
 
-// claim returns the cluster in the target's identity, or an error unless that is this cluster or one that it has
+// claim returns the target's identity, or an error unless it names this cluster or one that this cluster has
 // replaced. It claims an unused target.
-func (d *destination) claim(ctx context.Context) (owner string, err error) {
+func (d *destination) claim(ctx context.Context) (backup.Identity, error) {
 	hostID := ""
 	if d.member.Replica != nil {
 		hostID = hostIDOf(d.member.Replica.View().Members.Members())
 	}
 	id, err := d.owner(ctx, hostID)
 	if err != nil {
-		return "", err
+		return id, err
 	}
-	return id.Cluster, d.checkOwner(id, hostID)
+	return id, d.checkOwner(id, hostID)
 }
 
 // confirmClaim is like claim, but requires the identity that the headers name. Each snapshot upload calls it, because
 // a lifecycle rule may have removed the identity.
 func (d *destination) confirmClaim(ctx context.Context) error {
 	owner, err := d.claim(ctx)
-	if err == nil && owner != d.archive.Cluster {
+	if err == nil && owner.Cluster != d.archive.Cluster {
 		return errForeignTarget // The next session adopts the new identity.
 	}
 	return err
@@ -119,6 +121,21 @@ func (d *destination) bootstrapTime() time.Time {
 	return d.member.Replica.View().Members.BootstrapTime()
 }
 
+// isEmptied reports whether this cluster has been bootstrapped again since a cluster with its ID wrote an identity.
+//
+// A missing bootstrap time proves nothing, because a member of a healthy cluster can lack it (see DESIGN.md). Without
+// a time in the identity, only the order of the claim and the bootstrap is left, which depends on the clocks.
+func (d *destination) isEmptied(id backup.Identity) bool {
+	own := d.bootstrapTime()
+	switch {
+	case id.Cluster != d.cluster, own.IsZero():
+		return false
+	case id.Bootstrapped.IsZero():
+		return id.Created.Before(own)
+	}
+	return !id.Bootstrapped.Equal(own)
+}
+
 // checkOwner returns an error unless this cluster may write to a target. hostID is the result of hostIDOf.
 func (d *destination) checkOwner(id backup.Identity, hostID string) error {
 	switch {
@@ -127,7 +144,7 @@ func (d *destination) checkOwner(id backup.Identity, hostID string) error {
 			"a new cluster or a copy needs its own prefix: "+
 			"set backup to another location, such as %s, and restart the members one at a time",
 			d.name, id.Cluster, d.cluster, target.SiblingURL(d.url))}
-	case id.Cluster == d.cluster && id.Created.Before(d.bootstrapTime()):
+	case d.isEmptied(id):
 		return foreignTargetError{fmt.Errorf("%s holds a backup that this cluster has not written, "+
 			"because the cluster was bootstrapped without data at %s, after that backup had begun; "+
 			"if the data was lost, stop all members and run \"kvd cluster recover --from\" with that target; "+
@@ -154,7 +171,13 @@ func (d *destination) owner(ctx context.Context, hostID string) (backup.Identity
 		return id, err
 	}
 	newest, err := backup.PeekNewest(ctx, d.archive, d.archive.Keys)
-	id = backup.Identity{Format: backup.FormatVersion, Cluster: cmp.Or(newest.Cluster, d.archive.Cluster), Created: d.claimTime(newest)}
+	id = backup.Identity{
+		Format: backup.FormatVersion, Cluster: d.archive.Cluster, Bootstrapped: d.bootstrapTime(),
+		Created: time.Now().UTC().Truncate(time.Second),
+	}
+	if last, isUsed := backup.ParseName(newest.Name); isUsed {
+		id.Cluster, id.Bootstrapped, id.Created = newest.Cluster, newest.Bootstrapped, last.Time.UTC().Truncate(time.Second)
+	}
 	if id.Cluster == d.cluster {
 		id.HostID = hostID
 	}
@@ -169,19 +192,6 @@ func (d *destination) owner(ctx context.Context, hostID string) (backup.Identity
 		return id, fmt.Errorf("write %s: %w", backup.IdentityName, err)
 	}
 	return backup.ReadIdentity(ctx, d.archive) // another cluster may have claimed the target first
-}
-
-// claimTime returns the time of a new identity. newest is the header of the target's newest object, if there is one.
-// The claim of an unused target never precedes the bootstrap, even if this host's clock is behind.
-func (d *destination) claimTime(newest backup.Header) time.Time {
-	bootstrapped := d.bootstrapTime()
-	if last, ok := backup.ParseName(newest.Name); ok && last.Time.Before(bootstrapped) {
-		return last.Time.UTC().Truncate(time.Second)
-	}
-	if now := time.Now().UTC().Truncate(time.Second); now.After(bootstrapped) {
-		return now
-	}
-	return bootstrapped
 }
 
 // hostIDOf returns an identifier of this host if the cluster's only member is on localhost. Cluster

@@ -319,7 +319,7 @@ func (s *stream) startSession(ctx context.Context, term uint64) (err error) {
 	if err != nil {
 		return err
 	}
-	s.archive.Cluster = owner
+	s.archive.Cluster, s.ownerBootstrapped = owner.Cluster, owner.Bootstrapped
 	all, err := backup.GenerationsAt(ctx, s.archive)
 	if err != nil {
 		return err

@@ -2,6 +2,7 @@ package ship
 
 import (
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
@@ -181,42 +182,84 @@ func TestTheFirstOfTwoCloseSuccessorsIsNotRestoredWithoutAChoice(t *testing.T) {
 	})
 }
 
-// startBootstrappedAt starts a cluster that has the given bootstrap time.
+// startBootstrappedAt starts a cluster that has the given bootstrap time, or none if that is zero.
 func (d *dataDir) startBootstrappedAt(t *testing.T, at time.Time) *node {
 	d.start(t).Stop()
 	d.rewrite(t, func(rows *store.Batch) {
+		if at.IsZero() {
+			rows.Delete(store.Meta, []byte(store.BootstrapTimeKey))
+			return
+		}
 		rows.Put(store.Meta, []byte(store.BootstrapTimeKey), []byte(at.Format(time.RFC3339)))
 	})
 	return d.start(t)
 }
 
+// withAndWithoutIdentity runs a test twice on a new target. In one run, betweenWriters removes the identity, which is the
+// first object that a lifecycle rule removes.
+func withAndWithoutIdentity(t *testing.T, name string, test func(t *testing.T, dir string, betweenWriters func())) {
+	for variant, losesIdentity := range map[string]bool{"with the identity": false, "without the identity": true} {
+		t.Run(name+"/"+variant, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				dir := t.TempDir()
+				test(t, dir, func() {
+					if losesIdentity {
+						removeAll(t, dir, backup.IdentityName)
+					}
+				})
+			})
+		})
+	}
+}
+
 func TestAClusterDoesNotUploadToABackupThatPrecedesItsBootstrap(t *testing.T) {
-	for _, hasIdentity := range []bool{true, false} { // A lifecycle rule removes the identity first.
-		synctest.Test(t, func(t *testing.T) {
-			dir := t.TempDir()
-			newRealisticDataDir(t).start(t).backUpAndStop(dir, "before")
-			if !hasIdentity {
-				testkit.Must(t, os.Remove(filepath.Join(dir, backup.IdentityName)))
+	for name, c := range map[string]struct {
+		hadTime     bool
+		clockBehind time.Duration // at the second bootstrap
+	}{
+		"the predecessor had no bootstrap time": {},
+		"the predecessor had one":               {hadTime: true},
+		"the clock was behind":                  {hadTime: true, clockBehind: time.Hour},
+	} {
+		withAndWithoutIdentity(t, name, func(t *testing.T, dir string, betweenWriters func()) {
+			var first time.Time
+			if c.hadTime {
+				first = time.Now()
 			}
+			newRealisticDataDir(t).startBootstrappedAt(t, first).backUpAndStop(dir, "before")
+			betweenWriters()
 			advance(time.Minute)
-			w, _ := newRealisticDataDir(t).startBootstrappedAt(t, time.Now()).backUpAndStop(dir, "emptied")
+			w, _ := newRealisticDataDir(t).startBootstrappedAt(t, time.Now().Add(-c.clockBehind)).backUpAndStop(dir, "emptied")
 			got := restored(t, backuptest.History(t, dir), backup.PointInTime{})
 			if got != "before" || w.logs.Count("holds a backup that this cluster has not written") == 0 {
-				t.Errorf("with an identity: %t; the backup has %q, and the log is\n%s", hasIdentity, got, &w.logs)
+				t.Errorf("the backup has %q, and the log is\n%s", got, &w.logs)
 			}
 		})
 	}
 }
 
-func TestALeaderWhoseClockIsBehindTheBootstrapKeepsItsTarget(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		d, dir := newRealisticDataDir(t), t.TempDir()
-		d.startBootstrappedAt(t, time.Now().Add(time.Hour)).backUpAndStop(dir, "first")
-		d.start(t).backUpAndStop(dir, "second")
-		if got := restored(t, backuptest.History(t, dir), backup.PointInTime{}); got != "second" {
-			t.Errorf("the backup has %q", got)
-		}
-	})
+// A member lacks the bootstrap time if etcd, or a kvd that did not record it, has applied the first entries there.
+func TestLeadersWithAndWithoutTheBootstrapTimeShareTheirTarget(t *testing.T) {
+	for name, c := range map[string]struct {
+		haveTime    []bool        // for each leader in turn
+		clockBehind time.Duration // of the leaders, compared with the bootstrap time
+	}{
+		"a leader without it claims the target": {haveTime: []bool{false, true, false}},
+		"a leader with it claims the target":    {haveTime: []bool{true, false, true}},
+		"the leaders' clocks are behind":        {haveTime: []bool{true, true, true}, clockBehind: time.Hour},
+	} {
+		withAndWithoutIdentity(t, name, func(t *testing.T, dir string, betweenWriters func()) {
+			d, times := newRealisticDataDir(t), map[bool]time.Time{true: time.Now().Add(c.clockBehind)}
+			for i, hasTime := range c.haveTime {
+				value := fmt.Sprint("leader ", i)
+				w, _ := d.startBootstrappedAt(t, times[hasTime]).backUpAndStop(dir, value)
+				if got := restored(t, backuptest.History(t, dir), backup.PointInTime{}); got != value {
+					t.Fatalf("the backup has %q, want %q; the log is\n%s", got, value, &w.logs)
+				}
+				betweenWriters()
+			}
+		})
+	}
 }
 
 func TestStaleClusterDoesNotExpireItsSuccessor(t *testing.T) {
