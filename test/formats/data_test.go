@@ -9,6 +9,8 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"kvd/internal/backup"
+	"kvd/internal/backup/target"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
@@ -93,6 +95,18 @@ func TestFirstBackupOfASuccessorIsRestored(t *testing.T) {
 	for revision, want := range map[string]string{"2": "before", "3192700466396": "after"} {
 		testkit.Contains(t, oracle.Kvctl(t).MustRun(t, "get", "key", "--backup", target, "--at", revision), "key\n"+want)
 	}
+}
+
+func TestFirstBackupWithABootstrapTimeIsRead(t *testing.T) {
+	t.Parallel()
+	url := "file://" + filepath.Join(unpack(t, "2.0.0-dev/bootstrapped.tar.gz"), "bootstrapped")
+	at := testkit.Value(target.Parse(url))(t)
+	id := testkit.Value(backup.ReadIdentity(t.Context(), at))(t)
+	header := testkit.Value(backup.PeekNewest(t.Context(), at, nil))(t)
+	for _, got := range []time.Time{id.Bootstrapped, header.Bootstrapped} {
+		equal(t, got.Format(time.RFC3339), "2027-01-08T10:14:35Z")
+	}
+	testkit.Contains(t, oracle.Kvctl(t).MustRun(t, "get", "key", "--backup", url), "key\nvalue")
 }
 
 func TestFirstSuccessorKnowsItsPredecessorAndTheWritesLeftBehind(t *testing.T) {
