@@ -27,8 +27,9 @@ func TestCodeMapListsEveryPackage(t *testing.T) {
 	}
 	for _, entry := range entries {
 		name := entry.Name()
-		if rows[name] == "" || !regexp.MustCompile(`│ +`+name+` +[│├]`).MatchString(diagram) {
-			t.Errorf("%s needs a row in the code map and a box in the diagram", name)
+		isLayer := name != "sim" && name != "testkit" // The diagram shows the layers of the product.
+		if rows[name] == "" || isLayer != regexp.MustCompile(`│ +`+name+` +[│├]`).MatchString(diagram) {
+			t.Errorf("%s needs a row in the code map and a box in the diagram unless it is only for tests", name)
 		}
 		if slices.Contains([]string{"base", "sim", "testkit"}, name) {
 			continue // The map gives only examples of their packages.
