@@ -231,12 +231,15 @@ func (r *valueReader) filterAndSort(q *Query, matches []match) (sorted []match, 
 	if q.bounded() {
 		matches = slices.DeleteFunc(matches, func(m match) bool { return q.excludes(m.record) })
 	}
-	switch {
-	case q.Order == Unsorted && q.Target == ByKey || q.Order == Ascending && q.Target == ByKey: // they were collected in this order
-	case q.Target == ByValue:
+	switch q.Target {
+	case ByValue:
 		return r.sortByValue(q.Order, matches)
-	default:
-		sortIn(q.Order, matches, compareBy(q.Target))
+	case ByVersion, ByCreate, ByMod:
+		sortByNumber(q.Order, q.Target, matches)
+	default: // They were collected in the ascending order of their keys.
+		if q.Order == Descending {
+			slices.Reverse(matches)
+		}
 	}
 	return matches, nil, nil
 }
@@ -256,17 +259,27 @@ func (q *Query) excludes(r *record) bool {
 		q.MaxCreate != 0 && r.create > q.MaxCreate || q.MinCreate != 0 && r.create < q.MinCreate
 }
 
-// compareBy returns the comparison for a target other than ByValue.
-func compareBy(target Target) func(a, b match) int {
-	switch target {
-	case ByVersion:
-		return func(a, b match) int { return cmp.Compare(a.record.version, b.record.version) }
-	case ByCreate:
-		return func(a, b match) int { return cmp.Compare(a.record.create, b.record.create) }
-	case ByMod:
-		return func(a, b match) int { return cmp.Compare(a.record.main, b.record.main) }
-	default:
-		return func(a, b match) int { return cmp.Compare(a.entry.key, b.entry.key) }
+// sortByNumber sorts by a version or a revision. It copies those first, because reading a record in
+// each comparison would miss the CPU's cache.
+func sortByNumber(order Order, target Target, matches []match) {
+	type item struct {
+		number int64
+		match
+	}
+	items := make([]item, len(matches))
+	for i, m := range matches {
+		switch target {
+		case ByVersion:
+			items[i] = item{m.record.version, m}
+		case ByCreate:
+			items[i] = item{m.record.create, m}
+		default:
+			items[i] = item{m.record.main, m}
+		}
+	}
+	sortIn(order, items, func(a, b item) int { return cmp.Compare(a.number, b.number) })
+	for i, it := range items {
+		matches[i] = it.match
 	}
 }
 
