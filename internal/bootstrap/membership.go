@@ -41,10 +41,10 @@ func (s storedMembership) catchUp(self member.ID, log entryReader, commit, last 
 		}
 		isOnlyVoter := slices.Equal(s.members.ConfState().GetVoters(), []uint64{uint64(self)})
 		if e.GetIndex() > commit && !isOnlyVoter {
-			if c.Promote || c.Type == raftpb.ConfChangeRemoveNode {
+			if c.Promote || c.Type == raftpb.ConfChangeRemoveNode || c.Type == raftpb.ConfChangeUpdateNode {
 				return nil
 			}
-			c.Member.Learner = true // An update changes only the URLs.
+			c.Member.Learner = true
 		}
 		s.members.Apply(c, &store.Batch{})
 		return nil

@@ -77,6 +77,20 @@ func TestOnlyCommittedChangesInTheWALAffectTheVoters(t *testing.T) {
 	}
 }
 
+func TestAnUncommittedUpdateDoesNotHideTheAddressOfAMember(t *testing.T) {
+	o, _ := withStoredMembers(t, singleMember(t.TempDir()))
+	change(t, o, addition(2, "http://two", false), 2)
+	update := addition(2, "http://elsewhere", false)
+	update.Type = raftpb.ConfChangeUpdateNode
+	change(t, o, update, 2)
+	old := testkit.Value(Inspect(o))(t)
+	defer old.Release()
+	testkit.Must(t, old.CatchUp())
+	if got := old.Members[0].PeerURLs[0]; got != "http://two" {
+		t.Errorf("the member is expected at %s", got)
+	}
+}
+
 func TestMembershipComesFromASnapshotThatAwaitsInstallation(t *testing.T) {
 	o, _ := withStoredMembers(t, singleMember(t.TempDir()))
 	received := o.Paths().ReceivedSnapshot(9)
