@@ -146,8 +146,8 @@ func (d *destination) checkOwner(id backup.Identity, hostID string) error {
 			d.name, id.Cluster, d.cluster, target.SiblingURL(d.url))}
 	case d.isEmptied(id):
 		return foreignTargetError{fmt.Errorf("%s holds a backup that this cluster has not written, "+
-			"because the cluster was bootstrapped without data at %s, after that backup had begun; "+
-			"if the data was lost, stop all members and run \"kvd cluster recover --from\" with that target; "+
+			"because this cluster was bootstrapped at %s, and that backup belongs to another bootstrap; "+
+			"if that backup has the data that you need, stop all members and run \"kvd cluster recover --from\" with that target; "+
 			"to keep this cluster, move the old backup away, including "+backup.IdentityName+", "+
 			"or set backup to another location, such as %s, and restart the members one at a time",
 			d.name, d.bootstrapTime().Format(time.RFC3339), target.SiblingURL(d.url))}
