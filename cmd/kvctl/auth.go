@@ -50,7 +50,7 @@ func switchAuth(change request, done string) command {
 		if err := p.call(cmd, change); err != nil {
 			return err
 		}
-		return p.printLine("%s", done)
+		return p.printDone(done + "\n")
 	}
 }
 

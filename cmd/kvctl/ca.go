@@ -84,7 +84,10 @@ it. Run the command again after the request has been signed.`,
 			if err != nil {
 				return cli.Fail(cli.ExitBadArgs, err)
 			}
-			return s.caClient().Certify(by, s.printLine)
+			if err := s.caClient().Certify(by, s.printLine); err != nil {
+				return err
+			}
+			return s.printDone("")
 		}),
 	}
 	cmd.Flags().StringVar(&certFile, "ca-cert", "", "file containing the certificate chain of the parent CA, up to its root")

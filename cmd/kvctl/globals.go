@@ -160,6 +160,9 @@ func newOptionsCommand(p *program) *cobra.Command {
 			if err := cli.CheckArguments(cmd, args); err != nil {
 				return err
 			}
+			if p.isJSON {
+				return cli.UnsupportedFormat("json")
+			}
 			shown := pflag.NewFlagSet("global", pflag.ContinueOnError)
 			cmd.Root().PersistentFlags().VisitAll(func(f *pflag.Flag) {
 				visible := *f
@@ -167,7 +170,7 @@ func newOptionsCommand(p *program) *cobra.Command {
 				shown.AddFlag(&visible)
 			})
 			text := "The following options can be passed to any command:\n\n" + cli.WrapHelp(shown.FlagUsages())
-			return p.write(p.textOutput(), []byte(text))
+			return p.write(p.out, []byte(text))
 		}),
 	}
 }

@@ -147,7 +147,7 @@ func caRows() []jsonoutput.Row {
 			Command: "cluster uninvite", Script: "kvctl -w json cluster uninvite $(kvctl cluster invitations | sed 's/,.*//;1!d')",
 			Schema: joinTokenOutput{}, Note: token,
 		},
-		{Command: "cluster certify", Script: "kvctl -w json cluster certify --ca-cert=$PARENT_CA", Schema: jsonoutput.Silent},
+		{Command: "cluster certify", Script: "kvctl -w json cluster certify --ca-cert=$PARENT_CA", Schema: struct{}{}},
 		{Command: "cluster rotate", Script: "kvctl -w json cluster rotate --status", Schema: rotationOutput{}, Note: rotation},
 		{Command: "cluster rotate", Script: "kvctl -w json cluster rotate --finish --yes", Schema: rotationOutput{}, Note: rotation},
 		{Command: "ui", Script: "kvctl -w json ui", Schema: uiLink{}},
@@ -157,7 +157,7 @@ func caRows() []jsonoutput.Row {
 func maintenanceRows() []jsonoutput.Row {
 	const report = "see the [kvctl reference](kvctl.md)"
 	const asKvd = "as the [command of kvd](#json-output-of-kvd)"
-	const silent, rejected = jsonoutput.Silent, jsonoutput.Rejected
+	const rejected = jsonoutput.Rejected
 	return []jsonoutput.Row{
 		{Command: "status", Script: "kvctl -w json status", Schema: report},
 		{Command: "doctor", Script: "kvctl -w json doctor; [ $? -le 1 ]", Schema: report}, // The host may have a problem.
@@ -167,9 +167,9 @@ func maintenanceRows() []jsonoutput.Row {
 			Command: "member may-stop", Script: "kvctl -w json member may-stop --skip-check", Schema: mayStopOutput{},
 			Note: "Also printed with exit code 1. `reason` is then `lock`, `quorum`, `alarm`, `check`, `systemd` or `stop`",
 		},
-		{Command: "member may-stop --release", Script: "kvctl -w json member may-stop --release", Schema: silent},
+		{Command: "member may-stop --release", Script: "kvctl -w json member may-stop --release", Schema: struct{}{}},
 		{
-			Command: "cluster restart", Script: "kvctl -w json cluster restart --timeout=0", Schema: silent,
+			Command: "cluster restart", Script: "kvctl -w json cluster restart --timeout=0", Schema: struct{}{},
 			Status: cli.ExitBadArgs, Fails: "--timeout",
 		},
 		{Command: "compaction", Script: "ETCDCTL_WRITE_OUT=json kvctl compaction current", Schema: compactionOutput{}},
@@ -177,21 +177,21 @@ func maintenanceRows() []jsonoutput.Row {
 		{Command: "snapshot save", Script: "kvctl -w json snapshot save s.db", Schema: snapshotOutput{}},
 		{Command: "snapshot status", Script: "kvctl -w json snapshot status s.db", Schema: asKvd},
 		{Command: "snapshot restore", Script: "kvctl -w json snapshot restore s.db --data-dir=restored", Schema: asKvd},
-		{Command: "auth disable", Script: "kvctl -w json auth disable", Schema: silent},
+		{Command: "auth disable", Script: "kvctl -w json auth disable", Schema: struct{}{}},
 		{Command: "check datascale", Script: "kvctl -w json check datascale --auto-compact", Schema: scaleOutput{}},
 		{
 			Command: "check perf", Script: "kvctl -w json check perf --load=none", Schema: perfOutput{}, // A real run takes a minute.
 			Status: cli.ExitBadFeature, Fails: "unknown load",
 		},
-		{Command: "auth enable", Script: "kvctl -w json auth enable", Schema: silent},
+		{Command: "auth enable", Script: "kvctl -w json auth enable", Schema: struct{}{}},
 		{Command: "version", Script: "KVCTL_WRITE_OUT=json kvctl version", Schema: cli.Version{}},
-		{Command: "options", Script: "kvctl -w json options", Schema: silent},
-		{Command: "gen-man", Script: "mkdir man && kvctl gen-man man -w json", Schema: silent},
+		{Command: "options", Script: "kvctl -w json options", Schema: rejected},
+		{Command: "gen-man", Script: "mkdir man && kvctl gen-man man -w json", Schema: struct{}{}},
 		{Command: "completion", Script: "kvctl -w json completion bash", Schema: rejected},
 	}
 }
 
-func TestEveryCommandPrintsJSONOrNothing(t *testing.T) {
+func TestEveryCommandPrintsJSONOrAnError(t *testing.T) {
 	jsonoutput.Cover(t, jsonRows(), commands(newRootCommand(&program{}, "")))
 	testkit.Slow(t)
 	t.Parallel()

@@ -159,6 +159,9 @@ func (p *program) printResult(object any, format string, args ...any) error {
 	return p.printText(object, fmt.Sprintf(format+"\n", args...))
 }
 
+// printDone confirms a command that has no result. With -w json, it prints an empty object.
+func (p *program) printDone(text string) error { return p.printText(struct{}{}, text) }
+
 func (p *program) writeJSON(object any) error {
 	line, err := json.Marshal(object)
 	if err != nil {

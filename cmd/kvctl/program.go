@@ -54,7 +54,7 @@ type program struct {
 func (p *program) execute(args []string) int {
 	root := newRootCommand(p, commandOf(args))
 	if len(args) > 0 && args[0] == "gen-man" { // added only on demand, so that "g" remains short for "get"
-		root.AddCommand(manual.Command(func(err error) { p.outcome = cli.Fail(cli.ExitIO, err) }))
+		root.AddCommand(newManualCommand(p))
 	}
 	if len(args) > 0 && args[0] == "h" { // short for "help" in etcdctl, which has no "history"
 		args = append([]string{"help"}, args[1:]...)
@@ -74,6 +74,18 @@ func (p *program) execute(args []string) int {
 		return cli.ExitError
 	}
 	return p.report(p.outcome)
+}
+
+func newManualCommand(p *program) *cobra.Command {
+	return &cobra.Command{
+		Use: "gen-man <directory>", Short: "Writes the man pages", Hidden: true, Args: cobra.ExactArgs(1),
+		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
+			if err := manual.WriteAll(args[0], cmd.Root()); err != nil {
+				return cli.Fail(cli.ExitIO, err)
+			}
+			return p.printDone("")
+		}),
+	}
 }
 
 // worksInParallel reports whether a command can keep several CPUs busy. The goroutines of the other

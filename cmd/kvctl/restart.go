@@ -46,7 +46,7 @@ started.`,
 			if err := rolling.Restart(ctx, c, o); err != nil {
 				return err
 			}
-			return p.printLine("All members have been restarted.")
+			return p.printDone("All members have been restarted.\n")
 		}),
 	}
 	cmd.Flags().DurationVar(&o.Timeout, "timeout", 10*time.Minute, "time to wait for each member to serve requests again")
@@ -84,7 +84,7 @@ waits while new connections to or from a connected voter fail, because it may no
 			if err := c.Release(); err != nil {
 				return err
 			}
-			return p.printLine("This member no longer has permission to stop.")
+			return p.printDone("This member no longer has permission to stop.\n")
 		}),
 	}
 	cmd.Flags().DurationVar(&wait, "wait", 0, "keep retrying for this long")

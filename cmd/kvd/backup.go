@@ -177,7 +177,10 @@ a service.`,
 			}
 			r.options.Target = args[0]
 			r.options.Logger = slog.New(slog.NewTextHandler(t.errs, nil))
-			return r.run()
+			if err := r.run(); err != nil {
+				return err
+			}
+			return t.printOutcome(struct{}{})
 		}),
 	}
 	flags := cmd.Flags()

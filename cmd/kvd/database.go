@@ -90,7 +90,7 @@ func runDefrag(t *tool, at bootstrap.Options) error {
 	}
 	fmt.Fprintf(t.errs, "Defragmented %s: %s, was %s.\n",
 		named.Paths().Database, humanize.Bytes(uint64(d.After)), humanize.Bytes(uint64(d.Before)))
-	return nil
+	return t.printOutcome(d)
 }
 
 func newMigrateCommand(t *tool) *cobra.Command {
@@ -139,17 +139,24 @@ func runMigrate(t *tool, m *offline.Migration, target string) error {
 		return err
 	}
 	done, err := m.Run(t.fileOptions())
-	switch {
-	case err != nil:
+	if err != nil {
 		return err
-	case done.From.Compare(m.Target) == 0:
-		fmt.Fprintf(t.errs, "The storage version is already %s.\n", shortVersion(m.Target))
-		return nil
-	case done.Refused != nil:
+	}
+	if done.Refused != nil {
 		fmt.Fprintf(t.errs, "Warning: forced despite this error: %v\n", done.Refused)
 	}
-	fmt.Fprintf(t.errs, "The storage version is now %s; it was %s.\n", shortVersion(m.Target), shortVersion(done.From))
-	return nil
+	output := migrateOutput{shortVersion(done.From), shortVersion(m.Target)}
+	if done.From.Compare(m.Target) == 0 {
+		fmt.Fprintf(t.errs, "The storage version is already %s.\n", output.Version)
+	} else {
+		fmt.Fprintf(t.errs, "The storage version is now %s; it was %s.\n", output.Version, output.Previous)
+	}
+	return t.printOutcome(output)
+}
+
+type migrateOutput struct {
+	Previous string `json:"previous_version"`
+	Version  string `json:"version"`
 }
 
 func shortVersion(v member.Version) string { return fmt.Sprintf("%d.%d", v.Major, v.Minor) }

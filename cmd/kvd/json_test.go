@@ -18,7 +18,7 @@ import (
 
 // jsonRows returns the scripts for all commands. They run in order. The first restore creates the files for the others.
 func jsonRows() []jsonoutput.Row {
-	const silent, rejected = jsonoutput.Silent, jsonoutput.Rejected
+	const rejected = jsonoutput.Rejected
 	const restored = "`moment` is the value for `--at`, if the source is a continuous backup"
 	const internal = "for kvctl and the web UI only"
 	rows := []jsonoutput.Row{
@@ -29,7 +29,11 @@ func jsonRows() []jsonoutput.Row {
 		{Command: "backup verify", Script: "kvd backup verify $FIXTURE -w json", Schema: verifyOutput{}},
 		{Command: "backup history", Script: "printf a | kvd backup history $BACKUP -w json", Schema: internal},
 		{Command: "backup serve", Script: "kvd backup serve $BACKUP -w json", Schema: internal, Status: 1, Fails: "not a socket"},
-		{Command: "backup run", Script: "kvd backup run $BACKUP -w json", Schema: silent, Status: cli.ExitBadArgs, Fails: "--endpoints"},
+		{
+			Command: "backup run", Schema: struct{}{}, Note: "Printed when the command is stopped",
+			Script: `mkdir own; kvd backup run file://$PWD/own --endpoints=$MEMBER -w json &
+				until kvd backup list file://$PWD/own >&2 || ! kill -0 $!; do sleep 0.1; done; kill $!; wait $!`,
+		},
 		{Command: "check", Script: "kvd check --data-dir=d -w json", Schema: offline.Report{}},
 		{Command: "hashkv", Script: "kvd hashkv d/member/snap/db -w json", Schema: offline.HashKV{}},
 		{Command: "snapshot status", Script: "kvd -w json snapshot status d/member/snap/db", Schema: offline.Status{}},
@@ -38,8 +42,8 @@ func jsonRows() []jsonoutput.Row {
 			Schema: restoredOutput{}, Note: restored,
 		},
 		{Command: "wal dump", Script: "kvd wal dump --data-dir=d --all -w json", Schema: offline.Line{}, Note: "One per line"},
-		{Command: "defrag", Script: "kvd defrag --data-dir=d -w json", Schema: silent},
-		{Command: "migrate", Script: "kvd migrate --data-dir=d --target-version=3.7 -w json", Schema: silent},
+		{Command: "defrag", Script: "kvd defrag --data-dir=d -w json", Schema: offline.Defragmented{}},
+		{Command: "migrate", Script: "kvd migrate --data-dir=d --target-version=3.7 -w json", Schema: migrateOutput{}},
 		{Command: "config check", Script: "kvd config check -w json --data-dir=d", Schema: config.CheckReport{}},
 		{Command: "config check", Script: "kvd config check --json --none", Schema: config.CheckReport{}, Status: config.ExitStatus},
 		{
@@ -63,7 +67,7 @@ func jsonRows() []jsonoutput.Row {
 	return rows
 }
 
-func TestEveryCommandPrintsJSONOrNothing(t *testing.T) {
+func TestEveryCommandPrintsJSONOrAnError(t *testing.T) {
 	var commands []string
 	eachSubcommand(newRootCommand(newTool(nil, nil)), func(_ *cobra.Command, line []string) {
 		commands = append(commands, strings.ReplaceAll(strings.Join(line, " "), " none", ""))

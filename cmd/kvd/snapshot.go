@@ -189,10 +189,7 @@ type restoredOutput struct {
 }
 
 func printRestored(t *tool, outcome offline.Outcome, at string) error {
-	if t.format != "json" || t.isEtcdutl {
-		return nil
-	}
-	return t.writeJSON(restoredOutput{outcome.Cluster.String(), outcome.ID.String(), outcome.Revision, at})
+	return t.printOutcome(restoredOutput{outcome.Cluster.String(), outcome.ID.String(), outcome.Revision, at})
 }
 
 // restore performs a restore. If the target is the data directory of this host's configured member, it first asks

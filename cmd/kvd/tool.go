@@ -187,6 +187,15 @@ func (t *tool) printReport(whole any, summary []field, header []string, rows [][
 	return t.write(text.String())
 }
 
+// printOutcome prints the result of a command that otherwise reports only on standard error. It prints nothing
+// without -w json, or under the name etcdutl.
+func (t *tool) printOutcome(v any) error {
+	if t.format != "json" || t.isEtcdutl {
+		return nil
+	}
+	return t.writeJSON(v)
+}
+
 // writeJSON writes a line of JSON to standard output.
 func (t *tool) writeJSON(v any) error {
 	if err := json.NewEncoder(t.out).Encode(v); err != nil {

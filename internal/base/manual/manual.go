@@ -32,21 +32,6 @@ func WriteAll(dir string, root *cobra.Command) error {
 	return nil
 }
 
-// Command returns the hidden command that writes the man pages to a directory.
-func Command(fail func(error)) *cobra.Command {
-	return &cobra.Command{
-		Use:    "gen-man <directory>",
-		Short:  "Writes the man pages",
-		Hidden: true,
-		Args:   cobra.ExactArgs(1),
-		Run: func(cmd *cobra.Command, args []string) {
-			if err := WriteAll(args[0], cmd.Root()); err != nil {
-				fail(err)
-			}
-		},
-	}
-}
-
 // Commands returns root and all its visible subcommands, sorted by path.
 func Commands(root *cobra.Command) []*cobra.Command {
 	all := []*cobra.Command{root}

@@ -28,15 +28,13 @@ func tree() *cobra.Command {
 	}
 	save.Flags().IntP("times", "t", 3, "how often")
 	group.AddCommand(save)
-	root.AddCommand(group, &cobra.Command{Use: "secret", Hidden: true, Run: run}, Command(func(error) {}))
+	root.AddCommand(group, &cobra.Command{Use: "secret", Hidden: true, Run: run})
 	return root
 }
 
 func TestManPagesContainTheHelpTexts(t *testing.T) {
 	dir := t.TempDir()
-	root := tree()
-	root.SetArgs([]string{"gen-man", dir})
-	testkit.Must(t, root.Execute())
+	testkit.Must(t, WriteAll(dir, tree()))
 	files := testkit.Value(filepath.Glob(filepath.Join(dir, "*")))(t)
 	for i := range files {
 		files[i] = filepath.Base(files[i])

@@ -11,7 +11,8 @@ import (
 
 // Defragmented holds the database's size before and after a defragmentation.
 type Defragmented struct {
-	Before, After int64 // size in bytes
+	Before int64 `json:"bytes_before"`
+	After  int64 `json:"bytes_after"`
 }
 
 // Defrag rewrites the database of a stopped member without its free pages. It writes a new file and

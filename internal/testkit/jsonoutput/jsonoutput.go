@@ -22,11 +22,8 @@ import (
 	"kvd/internal/testkit"
 )
 
-// These values of Row.Schema stand for an empty standard output.
-const (
-	Silent   = "nothing"
-	Rejected = "rejects `-w json`"
-)
+// Rejected is the Row.Schema of a command that has no JSON output.
+const Rejected = "rejects `-w json`"
 
 // Row describes one use of a command.
 type Row struct {
@@ -81,7 +78,7 @@ func (r Row) check(status int, out []byte, errs string) error {
 	if r.Schema == Rejected {
 		r.Status, r.Fails = cmp.Or(r.Status, 4), cmp.Or(r.Fails, "json not supported as output format")
 	}
-	switch wantsOutput := r.Fails == "" && r.Schema != Silent; {
+	switch wantsOutput := r.Fails == ""; {
 	case status != r.Status || !strings.Contains(errs, r.Fails):
 		return fmt.Errorf("want the status %d and the error %q", r.Status, r.Fails)
 	case wantsOutput != (len(out) > 0):
