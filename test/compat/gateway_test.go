@@ -74,6 +74,8 @@ func gatewayRequests() []gatewayRequest {
 		{path: "/v3/kv/range", body: `{"serializable":"true"}`},
 		{path: "/v3/kv/range", body: "{\"key\":\"\xff\"}"},
 		{path: "/v3/kv/range", body: `{` + foo + `}`, header: []string{"Grpc-Timeout", "1n"}},
+		{path: "/v3/kv/range", body: `{` + foo + `}`, header: []string{"Grpc-Timeout", "0S"}},
+		{path: "/v3/kv/range", body: `{` + foo + `}`, header: []string{"Grpc-Timeout", "0x"}},
 		{path: "/v3/kv/range", body: `{` + foo + `}`, header: []string{"Grpc-Timeout", "tomorrow"}},
 		{path: "/v3/kv/range", body: `{` + foo + `}`, header: []string{"Grpc-Metadata-hasleader", "true"}},
 		{path: "/v3/kv/range", body: `{` + foo + `}`, header: []string{"Grpc-Metadata-x-bin", "@"}},
