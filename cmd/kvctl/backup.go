@@ -26,7 +26,7 @@ func (o *backupOptions) bind(cmd *cobra.Command) {
 	fs.Var(cli.NonEmpty(&o.at), "at",
 		"with --backup: revision or point in time, such as 2026-12-18T14:03:00Z or '2h ago' (default: the latest)")
 	fs.StringVar(&o.keyFile, "backup-key-file", "", "with --backup: key file for an encrypted backup")
-	fs.StringVar(&o.generation, "generation", "", "with --backup: generation to read, if two clusters have written to the backup")
+	fs.StringVar(&o.generation, "generation", "", "with --backup: generation to read, if the backup is ambiguous")
 }
 
 func (o *backupOptions) wanted() bool { return *o != backupOptions{} }

@@ -36,7 +36,7 @@ func (f *pointInTimeFlags) add(flags *pflag.FlagSet) {
 	flags.Int64Var(&f.revision, "revision", 0, "Use the point in time just after this revision was written")
 	flags.Var(cli.NonEmpty(&f.before), "before", "Use the point in time just before an event: 'deleted KEY' or "+
 		"'changed KEY'. A KEY that ends in / or * is a prefix. The search goes back from --at, or from the newest state")
-	flags.StringVar(&f.generation, "generation", "", "Backup generation to read if two clusters have written to the backup")
+	flags.StringVar(&f.generation, "generation", "", "Backup generation to read if the backup is ambiguous")
 	flags.StringVar(&f.keyFile, "backup-key-file", "", "Key file of an encrypted backup")
 }
 

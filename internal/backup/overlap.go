@@ -1,7 +1,6 @@
 package backup
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -13,7 +12,6 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/backup/target"
-	"kvd/internal/state/mvcc"
 	"kvd/internal/storage/entries"
 )
 
@@ -46,12 +44,13 @@ func (g *Generation) Span() (Span, bool) {
 	return Span{g.Name, first.Time, end.Time, first.Revision, end.Revision}, true
 }
 
-// Supersedes reports whether g was written by a successor of the cluster that wrote a newer generation. That cluster
-// has then returned with its old data. Like an overlap, this does not show which of the two the operator has kept.
+// Supersedes reports whether g ends at a higher revision than a newer generation. The newer one then comes from a cluster
+// that was rolled back or emptied, or that has returned after its successor wrote g. Like an overlap, this does not show
+// which of the two the operator wants.
 func (g *Generation) Supersedes(newer *Generation) bool {
 	own, _ := g.Span()
 	other, ok := newer.Span()
-	return ok && mvcc.IsFromSuccessor(own.ToRevision, other.ToRevision)
+	return ok && own.ToRevision > other.ToRevision
 }
 
 // Overlap is a pair of generations that were written at the same time, by a cluster and a copy of
@@ -158,8 +157,8 @@ func (e *OverlapError) Error() string {
 		fmt.Fprintf(&list, "  %s\n", s)
 	}
 	if e.Superseded {
-		return fmt.Sprintf("a cluster has written to this backup after a recovery or a restore had replaced it, "+
-			"so the newer generation may have older data:\n%s"+
+		return fmt.Sprintf("the newer generation of this backup has a lower revision, so it may come from a cluster "+
+			"that was rolled back, emptied or replaced:\n%s"+
 			"choose one with --generation NAME; --preview shows what each holds. "+
 			"To resolve the conflict permanently, remove the folders of the generations that you do not need", &list)
 	}
@@ -222,9 +221,19 @@ func (h *History) checkSuperseded(ctx context.Context, at time.Time) error {
 		if err := h.DropStrays(ctx, g); err != nil {
 			return err
 		}
-		if span, ok := g.Span(); ok && (chosen == nil || g.Supersedes(chosen)) {
-			chosen = cmp.Or(chosen, g)
-			e.Spans = append(e.Spans, span)
+		switch span, ok := g.Span(); {
+		case !ok:
+		case chosen == nil:
+			chosen = g
+			e.Spans = []Span{span}
+		case g.Supersedes(chosen):
+			same, err := h.sameRecorder(ctx, g, chosen)
+			if err != nil {
+				return err
+			}
+			if !same {
+				e.Spans = append(e.Spans, span)
+			}
 		}
 	}
 	if len(e.Spans) < 2 {

@@ -27,11 +27,17 @@ func TestOverlappingGenerationsRequireAChoice(t *testing.T) {
 	p.AddSegment(original, 11, backup.Timestamp{Time: backuptest.Minute(1), Index: 15, Revision: 9}, backup.Timestamp{Time: backuptest.Minute(2), Index: 20, Revision: 14})
 	p.AddSnapshot(copied, 16, 10, backuptest.Minute(3))
 	p.AddSegment(copied, 17, backup.Timestamp{Time: backuptest.Minute(5), Index: 19, Revision: 12})
+	_, err := p.Plan(backup.PointInTime{})
+	if e, ok := errors.AsType[*backup.OverlapError](err); !ok || !e.Superseded {
+		t.Fatalf("a cluster that was rolled back: %v", err)
+	}
+	p.AddSegment(copied, 20, backup.Timestamp{Time: backuptest.Minute(5).Add(time.Second), Index: 21, Revision: 14})
 	if got, err := p.Plan(backup.PointInTime{}); err != nil || got.Snapshot.Generation != copied {
-		t.Fatalf("a cluster that was rolled back: %+v, %v", got, err)
+		t.Fatalf("a cluster that was rolled back, and has caught up: %+v, %v", got, err)
 	}
 	p.AddSegment(original, 21, backup.Timestamp{Time: backuptest.Minute(3).Add(time.Second), Index: 21, Revision: 15})
-	if _, err := p.Plan(backup.PointInTime{}); !errors.As(err, new(*backup.OverlapError)) {
+	_, err = p.Plan(backup.PointInTime{})
+	if e, ok := errors.AsType[*backup.OverlapError](err); !ok || e.Superseded {
 		t.Fatalf("a cluster that writes for one more second: %v", err)
 	}
 	p.AddSegment(original, 22, backup.Timestamp{Time: backuptest.Minute(6), Index: 30, Revision: 24})
@@ -51,7 +57,7 @@ func TestOverlappingGenerationsRequireAChoice(t *testing.T) {
 	for goal, want := range map[backup.PointInTime]backup.PointInTime{
 		{Time: backuptest.Minute(2)}:                       {Generation: original, Index: 20},
 		{Generation: original}:                             {Generation: original, Index: 30},
-		{Generation: copied}:                               {Generation: copied, Index: 19},
+		{Generation: copied}:                               {Generation: copied, Index: 21},
 		{Generation: original, Time: backuptest.Minute(5)}: {Generation: original, Index: 21},
 		{Generation: copied, Index: 18}:                    {Generation: copied, Index: 18},
 	} {

@@ -259,13 +259,16 @@ func TestKeyHistoryMarksWhatALaterGenerationDiscarded(t *testing.T) {
 	b.want(restore.HistoryQuery{Until: backup.PointInTime{Generation: first.generation}},
 		"2 created a @2 auth-disabled", "3 changed b @2 auth-disabled", "4 changed c @2 auth-disabled")
 
-	b.begin(putKey("k", "a"), putKey("k", "b")).compact().snapshot() // restored from the first generation again
-	b.want(restore.HistoryQuery{},
+	// These generations end at lower revisions, so they must be named.
+	third := b.begin(putKey("k", "a"), putKey("k", "b")) // restored from the first generation again
+	third.compact().snapshot()
+	b.want(restore.HistoryQuery{Until: backup.PointInTime{Generation: third.generation}},
 		"2 created a @2 auth-disabled", "3 changed b @2 auth-disabled", "4 changed c @2 auth-disabled discarded",
 		"0 gap @2-3", "3 changed x @0-3 not-in-log discarded", "4 changed y @4 auth-disabled discarded", "0 gap @4-5")
 
-	b.begin(putKey("other", "")).snapshot() // Either the key was deleted in the gap, or its creation was discarded.
-	b.want(restore.HistoryQuery{},
+	fourth := b.begin(putKey("other", "")) // Either the key was deleted in the gap, or its creation was discarded.
+	fourth.snapshot()
+	b.want(restore.HistoryQuery{Until: backup.PointInTime{Generation: fourth.generation}},
 		"2 created a @2 auth-disabled unconfirmed", "3 changed b @2 auth-disabled unconfirmed", "4 changed c @2 auth-disabled discarded",
 		"0 gap @2-3", "3 changed x @0-3 not-in-log discarded", "4 changed y @4 auth-disabled discarded", "0 gap @4-6 absent")
 }

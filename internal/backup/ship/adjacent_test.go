@@ -105,7 +105,7 @@ func TestInactiveGenerationIsNotASecondWriter(t *testing.T) {
 		w.write("lost", 30*time.Second)
 		w.stop()
 		w = image.start(t).backUp(dir, nil, Options{})
-		w.write("rolled back", 10*time.Second)
+		w.write("rolled back", 40*time.Second) // until its revision has caught up
 		advance(6 * time.Minute)
 		if w.checkCurrent(t); w.logs.Count("level=ERROR") != 0 || w.logs.Count("uploaded a backup snapshot") != 1 {
 			t.Error("want one snapshot, and no error")

@@ -121,11 +121,11 @@ func (d *destination) bootstrapTime() time.Time {
 	return d.member.Replica.View().Members.BootstrapTime()
 }
 
-// isEmptied reports whether this cluster has been bootstrapped again since a cluster with its ID wrote an identity.
+// isFromOtherBootstrap reports whether an identity with this cluster's ID belongs to another bootstrap, as after a loss of all data.
 //
 // A missing bootstrap time proves nothing, because a member of a healthy cluster can lack it (see DESIGN.md). Without
 // a time in the identity, only the order of the claim and the bootstrap is left, which depends on the clocks.
-func (d *destination) isEmptied(id backup.Identity) bool {
+func (d *destination) isFromOtherBootstrap(id backup.Identity) bool {
 	own := d.bootstrapTime()
 	switch {
 	case id.Cluster != d.cluster, own.IsZero():
@@ -144,7 +144,7 @@ func (d *destination) checkOwner(id backup.Identity, hostID string) error {
 			"a new cluster or a copy needs its own prefix: "+
 			"set backup to another location, such as %s, and restart the members one at a time",
 			d.name, id.Cluster, d.cluster, target.SiblingURL(d.url))}
-	case d.isEmptied(id):
+	case d.isFromOtherBootstrap(id):
 		return foreignTargetError{fmt.Errorf("%s holds a backup that this cluster has not written, "+
 			"because this cluster was bootstrapped at %s, and that backup belongs to another bootstrap; "+
 			"if that backup has the data that you need, stop all members and run \"kvd cluster recover --from\" with that target; "+

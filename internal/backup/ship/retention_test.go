@@ -35,10 +35,11 @@ func hourlyGeneration(number int, from, to int, snapshots ...int) backup.Generat
 	g := backup.Generation{Name: backup.GenerationName(number, 0), Number: number}
 	for h := from; h < to; h++ {
 		last := uint64(h-from+1) * 10
+		revision := int64(h+1) * 10 // It continues across generations.
 		if slices.Contains(snapshots, h) {
-			g.Snapshots = append(g.Snapshots, backup.Object{Generation: g.Name, Kind: backup.KindSnapshot, First: last, Last: last, Revision: int64(last), Time: hour(h)})
+			g.Snapshots = append(g.Snapshots, backup.Object{Generation: g.Name, Kind: backup.KindSnapshot, First: last, Last: last, Revision: revision, Time: hour(h)})
 		}
-		g.Segments = append(g.Segments, backup.Object{Generation: g.Name, Kind: backup.KindSegment, First: last + 1, Last: last + 10, Revision: int64(last) + 10, Time: hour(h)})
+		g.Segments = append(g.Segments, backup.Object{Generation: g.Name, Kind: backup.KindSegment, First: last + 1, Last: last + 10, Revision: revision + 10, Time: hour(h)})
 	}
 	return g
 }
@@ -126,15 +127,13 @@ func TestRetentionKeepsFullDaysAndDailySnapshots(t *testing.T) {
 	}
 }
 
-// Pruning may be interrupted at any point. Everything that remains must be restorable, including
-// everything that the retention policy keeps.
 func TestBackupDoesNotGrowInElevenYears(t *testing.T) {
 	testkit.Slow(t)
 	rule := Retention{All: 2, Daily: 30}
 	var all []backup.Generation
 	for month := range 11*365/30 + 1 { // Each month has a generation of its own.
 		first, end := 30*month, 30*(month+1)
-		all = append(all, hourlyGeneration(month+1, 24*first, 24*end, days(first, end, 0)...))
+		all = slices.Insert(all, 0, hourlyGeneration(month+1, 24*first, 24*end, days(first, end, 0)...)) // A listing has the newest first.
 		all = without(all, rule.expired(all, anyObject))
 		objects := 0
 		for _, g := range all {
@@ -146,6 +145,8 @@ func TestBackupDoesNotGrowInElevenYears(t *testing.T) {
 	}
 }
 
+// Pruning may be interrupted at any point. Everything that remains must be restorable, including
+// everything that the retention policy keeps.
 func TestInterruptedPruningLeavesARestorableBackup(t *testing.T) {
 	testkit.Slow(t)
 	t.Parallel()

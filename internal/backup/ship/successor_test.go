@@ -238,6 +238,27 @@ func TestAClusterDoesNotUploadToABackupThatPrecedesItsBootstrap(t *testing.T) {
 	}
 }
 
+// Such a cluster was bootstrapped by etcd or by kvd 1.15.0, so the sender cannot tell it from its predecessor.
+func TestAnEmptiedClusterWithoutABootstrapTimeIsNotRestoredWithoutAChoice(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir := t.TempDir()
+		full := newRealisticDataDir(t).startBootstrappedAt(t, time.Time{})
+		full.Put("other", "value")
+		full.backUpAndStop(dir, "before")
+		newRealisticDataDir(t).startBootstrappedAt(t, time.Time{}).backUpAndStop(dir, "emptied")
+		h := backuptest.History(t, dir)
+		_, err := restore.NewPlan(t.Context(), h, backup.PointInTime{})
+		if e, ok := errors.AsType[*backup.OverlapError](err); !ok || !e.Superseded || len(e.Spans) != 2 {
+			t.Fatalf("%v, want a choice of two generations", err)
+		}
+		for i, want := range []string{"emptied", "before"} {
+			if got := restored(t, h, backup.PointInTime{Generation: h.Generations[i].Name}); got != want {
+				t.Errorf("generation %s has %q, want %q", h.Generations[i].Name, got, want)
+			}
+		}
+	})
+}
+
 // A member lacks the bootstrap time if etcd, or a kvd that did not record it, has applied the first entries there.
 func TestLeadersWithAndWithoutTheBootstrapTimeShareTheirTarget(t *testing.T) {
 	for name, c := range map[string]struct {
@@ -262,7 +283,7 @@ func TestLeadersWithAndWithoutTheBootstrapTimeShareTheirTarget(t *testing.T) {
 	}
 }
 
-func TestStaleClusterDoesNotExpireItsSuccessor(t *testing.T) {
+func TestAGenerationDoesNotExpireOneWithAHigherRevision(t *testing.T) {
 	generation := func(number int, revision int64, days ...int) (g backup.Generation) {
 		g.Name = backup.GenerationName(number, 0)
 		for _, day := range days {
@@ -273,7 +294,7 @@ func TestStaleClusterDoesNotExpireItsSuccessor(t *testing.T) {
 		}
 		return g
 	}
-	all := []backup.Generation{generation(3, 200, 10, 11, 12, 13), generation(2, raisedRevision, 3, 4), generation(1, 100, 1, 2)}
+	all := []backup.Generation{generation(3, 200, 10, 11, 12, 13), generation(2, 201, 3, 4), generation(1, 200, 1, 2)}
 	expired := Retention{All: 1, Daily: 1}.expired(all, anyObject)
 	for i, want := range []bool{true, false, true} {
 		if got := slices.ContainsFunc(expired, func(obj backup.Object) bool { return obj.Generation == all[i].Name }); got != want {
