@@ -157,7 +157,7 @@ func (r *recovery) confirm(ctx context.Context) error {
 		r.Printf("This host has the restored cluster %s, which has not started yet.", r.local.cluster)
 		r.showOthers()
 		r.Printf("This command lets it start. Any writes that the earlier members have accepted since the restore are left behind.")
-	case r.isSoleMember():
+	case r.local.isSoleMember():
 		r.Printf("This host already has the only member of cluster %s.", r.local.cluster)
 	default:
 		r.showPlan()

@@ -25,11 +25,10 @@ import (
 
 // This file observes a cluster's continuous backup, and lets a restored cluster continue it.
 
-// These are how long a backup must be without an upload to count as stopped. A leader uploads new entries every
-// five seconds. An idle one uploads only once a minute, which is too long to wait for on one of the cluster's own hosts.
 const (
-	backupQuiet     = 10 * time.Second
-	idleBackupQuiet = 70 * time.Second
+	// backupQuiet is how long a backup must be without an upload to count as stopped. An idle leader uploads once a minute.
+	backupQuiet        = 70 * time.Second
+	backupPollInterval = 10 * time.Second
 )
 
 // backupEnd is the end of the backup in one target. Its positions are zero if there is none.
@@ -106,17 +105,18 @@ func parseClusterID(text string) member.ClusterID {
 	return member.ClusterID(id)
 }
 
-// watchBackup waits for the next upload to a backup that has received entries which the local member lacks, until the
-// last one is older than quiet. A wrong clock can cut that short, but the command also compares its observations.
-func (r *recovery) watchBackup(ctx context.Context, l localState, b backupEnd, quiet time.Duration) backupEnd {
-	left := quiet - max(min(time.Since(b.uploaded), time.Since(b.last.Time)), 0)
-	if left <= 0 || !b.isAheadOf(l) {
+// watchBackup waits for the next upload to a backup, until the last one is older than backupQuiet. A wrong clock can cut
+// that short, but the command also compares its observations.
+func (r *recovery) watchBackup(ctx context.Context, l localState, b backupEnd) backupEnd {
+	left := backupQuiet - max(min(time.Since(b.uploaded), time.Since(b.last.Time)), 0)
+	hasNoOtherWriter := l.isSoleMember() && !b.isAheadOf(l)
+	if left <= 0 || hasNoOtherWriter || b.err != nil {
 		return b
 	}
 	r.Printf("Checking for up to %.0f seconds whether a leader still uploads to %s.", left.Seconds(), target.DisplayURL(b.url))
 	before := b
-	for ; left > 0 && !b.isGrowing && ctx.Err() == nil; left -= backupQuiet {
-		_ = clock.Sleep(ctx, min(left, backupQuiet)) // The caller checks ctx.
+	for ; left > 0 && !b.isGrowing && ctx.Err() == nil; left -= backupPollInterval {
+		_ = clock.Sleep(ctx, min(left, backupPollInterval)) // The caller checks ctx.
 		b = readBackupEnd(ctx, b.url, b.keyFile)
 		b.isGrowing = b.hasGrownSince(before, l)
 	}
@@ -128,7 +128,7 @@ func (r *recovery) watchBackup(ctx context.Context, l localState, b backupEnd, q
 func (r *recovery) watchOwnBackups(ctx context.Context, l localState) (ends []backupEnd) {
 	for _, url := range r.config.Backup.Targets {
 		if b := readBackupEnd(ctx, url, r.config.Backup.KeyFile); b.err != nil || b.cluster == l.cluster || b.owner == l.cluster {
-			ends = append(ends, r.watchBackup(ctx, l, b, backupQuiet))
+			ends = append(ends, r.watchBackup(ctx, l, b))
 		}
 	}
 	return ends

@@ -94,7 +94,7 @@ func (r *restoration) plan(ctx context.Context) (action, error) {
 	text := fmt.Sprintf("this command has already restored %s as cluster %s; "+
 		"to discard that cluster and restore again, use --replace=%[2]s", r.source.Name, r.local.cluster)
 	switch {
-	case isRepeated && r.isSoleMember() && r.local.damage == nil:
+	case isRepeated && r.local.isSoleMember() && r.local.damage == nil:
 		if err := r.checkSourceUnchanged(ctx); err != nil {
 			return nil, fmt.Errorf(`nothing was changed: %w, and %s; to continue with that cluster as it is, `+
 				`run "kvd cluster recover" without --from`, err, text)

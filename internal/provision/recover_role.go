@@ -60,11 +60,11 @@ func (r *restoration) watchBackups(ctx context.Context, f recoveryFacts) (ends [
 		switch {
 		case isLocal && f.removesOthers(), b.cluster == 0: // The command shuts that cluster down, or there is none.
 		case isLocal || belongs:
-			b = r.watchBackup(ctx, l, b, backupQuiet)
+			b = r.watchBackup(ctx, l, b)
 		case r.isCopy:
 			continue
 		default:
-			b = r.watchBackup(ctx, l, b, idleBackupQuiet)
+			b = r.watchBackup(ctx, l, b)
 			if b.isGrowing && r.fetched.LatestRevision == 0 {
 				r.isCopy = true
 				return r.watchBackups(ctx, f)

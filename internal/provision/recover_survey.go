@@ -41,6 +41,9 @@ type localState struct {
 	damage    error // why the data is unusable; nil if it is intact or absent
 }
 
+// isSoleMember reports whether the local member is the only member of its cluster.
+func (l localState) isSoleMember() bool { return len(l.members) == 1 && l.members[0].ID == l.id }
+
 func (l localState) report() member.Report {
 	return member.Report{Cluster: l.cluster, Members: l.members}
 }
@@ -93,20 +96,15 @@ func (r *recovery) observe(ctx context.Context, l localState, more []member.Memb
 			f.rivals = append(f.rivals, m.PeerURLs...)
 		}
 	}
-	if !f.isSoleMember() {
+	if !f.local.isSoleMember() {
 		f.localQuorum = r.checkNoLocalQuorum(ctx, l)
 	}
 	return f
 }
 
-// isSoleMember reports whether the local member is already the only member of its cluster.
-func (f recoveryFacts) isSoleMember() bool {
-	return len(f.local.members) == 1 && f.local.members[0].ID == f.local.id
-}
-
 // isRecovered reports whether the local member needs no recovery.
 func (f recoveryFacts) isRecovered() bool {
-	return f.isSoleMember() && f.local.damage == nil && !f.local.isPending
+	return f.local.isSoleMember() && f.local.damage == nil && !f.local.isPending
 }
 
 // covers reports whether a plan that was approved on these facts gives up no more on the current ones.
