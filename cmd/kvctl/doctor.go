@@ -48,11 +48,7 @@ func runDoctor(s *session, _ *cobra.Command) error {
 	if _, missing := os.Stat(s.Socket()); missing != nil || err != nil { // A running member has no pending recovery.
 		findings = append(findings, s.pendingRecoveries(ctx)...)
 	}
-	shell := s.shell
-	if s.globals.format == "json" { // The output is the same with and without a terminal.
-		shell = remedy.Shell{Supervisor: shell.Supervisor}
-	}
-	d := newDiagnosis(findings, shell)
+	d := newDiagnosis(findings, s.shell)
 	if err != nil {
 		for _, f := range d {
 			s.warnf("Warning: %s; %s\n", f.Found, f.Remedy)
@@ -83,13 +79,24 @@ func (s *session) examine(ctx context.Context, client *doctor.Client) ([]doctor.
 		return nil, err
 	}
 	if len(advice) == 0 {
-		advice = remedy.New(mayBeStarting(), remedy.Then, "A firewall or a frozen process has the same effect")
+		advice = s.explainSilence(ctx)
 	}
 	return []doctor.Finding{{
-		Severity: doctor.Problem, Check: "endpoints", Found: "no member responds at " + strings.Join(s.Spec.Endpoints, ", "),
+		Severity: doctor.Problem, Check: "endpoints", Found: "cannot query a member at " + strings.Join(s.Spec.Endpoints, ", "),
 		Remedy: remedy.New(advice, remedy.Then, "On the member's host, ", remedy.Logs(), " shows what it last did",
 			remedy.Then, "To examine the rest of the cluster, run ", remedy.Command("kvctl doctor"), " on another member's host"),
 	}}, nil
+}
+
+// explainSilence returns the likely causes of a timeout for which the client library has logged no known error.
+func (s *session) explainSilence(ctx context.Context) remedy.Remedy {
+	switch {
+	case s.UsesLocalSocket():
+		return remedy.New("the member's local socket is silent, so its process may be frozen or overloaded")
+	case s.AnyMayListen(ctx):
+		return remedy.New(mayBeStarting(), remedy.Then, "A firewall or a frozen process has the same effect")
+	}
+	return remedy.New("this host cannot connect to that address; check --endpoints and the network")
 }
 
 func (s *session) pendingRecoveries(ctx context.Context) []doctor.Finding {

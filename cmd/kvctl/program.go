@@ -151,9 +151,7 @@ type command func(p *program, cmd *cobra.Command, args []string) error
 // errors and usage differently from etcdctl.
 func (p *program) run(c command) func(*cobra.Command, []string) {
 	return func(cmd *cobra.Command, args []string) {
-		if p.terminal {
-			p.noteConnection(cmd.InheritedFlags())
-		}
+		p.noteConnection(cmd.InheritedFlags())
 		p.isJSON = !p.etcdctl && p.requestedFormat(cmd) == "json"
 		p.outcome = c(p, cmd, args)
 	}

@@ -5,8 +5,10 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"net"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -17,6 +19,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/base/terminal"
+	"kvd/internal/client/apiclient"
 	"kvd/internal/doctor"
 	"kvd/internal/testkit"
 	"kvd/internal/testkit/fakeetcd"
@@ -64,6 +67,27 @@ func TestStatusFailsWithoutQuorum(t *testing.T) {
 	if r.code != cli.ExitError || !json.Valid([]byte(r.out)) || !strings.Contains(r.out, `"quorum":false`) {
 		t.Errorf("%+v", r)
 	}
+}
+
+func TestDoctorSuspectsAStartingMemberOnlyAtASilentClientPort(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	frozen := testkit.Value(net.Listen("unix", filepath.Join(dir, apiclient.SocketName)))(t)
+	defer frozen.Close()
+	for name, want := range map[string]string{apiclient.SocketName: "may be frozen", "missing.sock": "cannot connect to that address"} {
+		r := runWith(nil, "", []string{"doctor", "-w", "json", "--endpoints=unix://" + filepath.Join(dir, name), "--command-timeout=300ms"})
+		if r.code != cli.ExitError || !strings.Contains(r.out, want) || strings.Contains(r.out, "a starting member") {
+			t.Errorf("%s: %+v", name, r)
+		}
+	}
+}
+
+// Without its endpoints, a command from a saved report would change the cluster on the reader's host.
+func TestRemediesNameTheEndpointsWithoutATerminal(t *testing.T) {
+	t.Parallel()
+	a, _ := newFakes(t)
+	r := runWith(nil, "", []string{"doctor", "-w", "json", "--endpoints", a.addr})
+	testkit.Contains(t, r.out, "kvctl --endpoints="+a.addr+" ")
 }
 
 func TestDoctorReportsAMemberThatIsDownAsAFinding(t *testing.T) {

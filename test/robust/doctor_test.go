@@ -58,5 +58,6 @@ func TestRemovingAMemberOffersToRevokeItsCertificate(t *testing.T) {
 	testkit.Must(t, hosts[0].Pause())
 	defer time.AfterFunc(4*time.Second, func() { _ = hosts[0].Resume() }).Stop()
 	said, _ := hosts[1].Kvctl("member", "remove", id) // the advice comes first, even if the removal is refused
-	testkit.Contains(t, said, "If an untrusted party could obtain the disk of two, rotate the CA with \"kvctl cluster rotate\"")
+	rotate := `"kvctl --endpoints=unix://` + hosts[1].Socket() + ` cluster rotate"`
+	testkit.Contains(t, said, "If an untrusted party could obtain the disk of two, rotate the CA with "+rotate)
 }
