@@ -22,6 +22,7 @@ type recovery struct {
 	setup
 	recoveryFacts // the basis of the plan that is being shown or carried out
 	claim         claim
+	quietTargets  []string // the backup targets that this command has watched without seeing an upload
 }
 
 // Recover runs "kvd cluster recover" without --from. It returns a PlanError if it shows no plan.

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net/url"
 	"path/filepath"
 	"slices"
@@ -27,7 +28,8 @@ import (
 
 const (
 	// backupQuiet is how long a backup must be without an upload to count as stopped. An idle leader uploads once a minute.
-	backupQuiet        = 70 * time.Second
+	// The margin covers its ticks, and the age of the last entry when that was uploaded.
+	backupQuiet        = 90 * time.Second
 	backupPollInterval = 10 * time.Second
 )
 
@@ -39,6 +41,7 @@ type backupEnd struct {
 	last           backup.Object    // of the newest generation
 	log            peer.LogEnd      // the last entry in that object
 	uploaded       time.Time        // of the newest segment in any generation, on the leader's clock
+	segments       map[string]bool  // the names in all generations
 	isGrowing      bool
 }
 
@@ -49,11 +52,13 @@ func (b backupEnd) isAheadOf(l localState) bool {
 }
 
 // hasGrownSince reports whether a leader has uploaded something. New entries that the local member has do not count,
-// because a leader that has just lost its quorum may still be uploading those.
+// because a leader that has just lost its quorum may still be uploading those. It compares names and not times, because
+// an earlier leader's clock may have been ahead.
 func (b backupEnd) hasGrownSince(before backupEnd, l localState) bool {
 	isComparable := b.url == before.url && b.err == nil && before.err == nil
-	isHeartbeat := b.log == before.log && !before.uploaded.IsZero()
-	return isComparable && b.uploaded.After(before.uploaded) && (isHeartbeat || b.isAheadOf(l))
+	isHeartbeat := b.log == before.log && len(before.segments) > 0
+	isNew := func(name string) bool { return !before.segments[name] }
+	return isComparable && (isHeartbeat || b.isAheadOf(l)) && slices.ContainsFunc(slices.Collect(maps.Keys(b.segments)), isNew)
 }
 
 // askTarget runs a request to a backup target that the command can do without. It returns the zero value and an
@@ -83,8 +88,10 @@ func listBackupEnd(ctx context.Context, url, keyFile string) backupEnd {
 		return b
 	}
 	b.cluster = parseClusterID(history.Cluster)
+	b.segments = map[string]bool{}
 	for _, g := range history.Generations {
 		for _, o := range g.Segments {
+			b.segments[o.Name()] = true
 			if o.Time.After(b.uploaded) {
 				b.uploaded = o.Time
 			}
@@ -105,12 +112,12 @@ func parseClusterID(text string) member.ClusterID {
 	return member.ClusterID(id)
 }
 
-// watchBackup waits for the next upload to a backup, until the last one is older than backupQuiet. A wrong clock can cut
-// that short, but the command also compares its observations.
+// watchBackup waits for the next upload to a backup, until the last one is older than backupQuiet. A clock that is behind
+// would repeat that wait, so a command watches each target only once. It then compares its later observations.
 func (r *recovery) watchBackup(ctx context.Context, l localState, b backupEnd) backupEnd {
 	left := backupQuiet - max(min(time.Since(b.uploaded), time.Since(b.last.Time)), 0)
 	hasNoOtherWriter := l.isSoleMember() && !b.isAheadOf(l)
-	if left <= 0 || hasNoOtherWriter || b.err != nil {
+	if left <= 0 || hasNoOtherWriter || b.err != nil || slices.Contains(r.quietTargets, b.url) {
 		return b
 	}
 	r.Printf("Checking for up to %.0f seconds whether a leader still uploads to %s.", left.Seconds(), target.DisplayURL(b.url))
@@ -119,6 +126,12 @@ func (r *recovery) watchBackup(ctx context.Context, l localState, b backupEnd) b
 		_ = clock.Sleep(ctx, min(left, backupPollInterval)) // The caller checks ctx.
 		b = readBackupEnd(ctx, b.url, b.keyFile)
 		b.isGrowing = b.hasGrownSince(before, l)
+		if b.err == nil {
+			before = b
+		}
+	}
+	if !b.isGrowing {
+		r.quietTargets = append(r.quietTargets, b.url)
 	}
 	return b
 }

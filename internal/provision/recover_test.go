@@ -15,7 +15,6 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
-	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
@@ -107,7 +106,7 @@ func holdData(t *testing.T, s setup) {
 func TestOnlyAnUploadByALivingLeaderCountsAsGrowth(t *testing.T) {
 	local := localState{cluster: 7, log: peer.LogEnd{Index: 10}}
 	end := func(index uint64, second int64) backupEnd {
-		return backupEnd{cluster: 7, log: peer.LogEnd{Index: index}, uploaded: time.Unix(second, 0)}
+		return backupEnd{cluster: 7, log: peer.LogEnd{Index: index}, segments: map[string]bool{fmt.Sprint(index, second): true}}
 	}
 	for name, c := range map[string]struct {
 		before, now backupEnd
