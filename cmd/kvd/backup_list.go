@@ -1,6 +1,7 @@
 package main
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -65,6 +66,9 @@ func runBackupList(t *tool, keyFile string, args []string) error {
 	for _, o := range overlaps {
 		fmt.Fprintf(t.errs, "Warning: %s. Stop the copy, or set its backup to another location. "+
 			"A restore asks which generation to use.\n", o)
+	}
+	if e, ok := errors.AsType[*backup.OverlapError](history.CheckOverlaps(ctx, backup.PointInTime{})); ok && e.Superseded {
+		fmt.Fprintf(t.errs, "Warning: %s.\n", e)
 	}
 	if output.Unreadable > 0 {
 		fmt.Fprintf(t.errs, "Warning: unreadable files that are named like backup objects: %d. "+

@@ -11,6 +11,7 @@ import (
 
 	"kvd/internal/daemon"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/backuptest"
 )
 
 func TestBackupListShowsRestorableRanges(t *testing.T) {
@@ -59,6 +60,20 @@ size:      2.7 kB
 	for dir, want := range map[string]string{dir: "no backup that can be restored", copyOf("encrypted"): "--backup-key-file"} {
 		if status, out, errs := list(dir); status != 1 || out != "" || !strings.Contains(errs, want) {
 			t.Errorf("status %d, want 1 and %q:\n%s%s", status, want, out, errs)
+		}
+	}
+}
+
+func TestBackupListWarnsIfTheRevisionHasGoneBack(t *testing.T) {
+	for revision, warns := range map[int64]bool{4: true, 5: false} {
+		dir := t.TempDir()
+		b := backuptest.NewBuilderIn(t, dir)
+		b.AddSnapshot("000001-00000000", 10, 5, backuptest.Minute(0))
+		b.AddSnapshot("000002-00000000", 10, revision, backuptest.Minute(1))
+		var out, errs strings.Builder
+		status := newTool(&out, &errs).execute([]string{"backup", "list", "file://" + dir})
+		if status != 0 || strings.Contains(errs.String(), "--generation") != warns {
+			t.Errorf("revision %d after 5: status %d\n%s%s", revision, status, &out, &errs)
 		}
 	}
 }
