@@ -286,7 +286,7 @@ func TestBackupListShowsTheOldestGenerationFirst(t *testing.T) {
 	m.Restart()
 	awaitSnapshot("000002-")
 	for _, format := range []string{"simple", "json"} {
-		list := oracle.Kvd(t).MustRun(t, "backup", "list", "file://"+dir, "-w", format)
+		list := testkit.Output(t, oracle.Kvd(t).Path, "backup", "list", "file://"+dir, "-w", format) // without the warning
 		if first := strings.Index(list, "000001-"); first < 0 || strings.Index(list, "000002-") < first {
 			t.Errorf("want generation 1, and then generation 2:\n%s", list)
 		}

@@ -149,8 +149,7 @@ func TestSlowLeaderStaysUntilTheOperatorFollowsTheDoctor(t *testing.T) {
 			kv.Put(t.Context(), &pb.PutRequest{Key: []byte("k")})
 		}
 	})
-	command := "run kvctl --endpoints=" + c.Members[0].ClientURL + " move-leader"
-	_, advice, _ := strings.Cut(c.awaitKvctl(0, "doctor -w json", command), command)
+	_, advice, _ := strings.Cut(c.awaitKvctl(0, "doctor -w json", "run kvctl move-leader"), "run kvctl move-leader")
 	c.awaitKvctl(0, "status", "DEGRADED")
 	if status := testkit.Value(c.Status(t.Context(), 0))(t); len(status.Errors) > 0 {
 		t.Errorf("etcd's tools see the errors %q", status.Errors)
