@@ -587,6 +587,9 @@ func TestOldHostJoinsClusterRestoredOnNewHost(t *testing.T) {
 
 	output := wantExit(t, fresh.operatorCommand(t, args...), 0,
 		"whether a leader still uploads", "create a new CA", "continue the backup in file://"+source, "encrypt that backup")
+	for _, text := range []string{output, fresh.configText(t)} {
+		testkit.Contains(t, text, `auto-compaction-retention = "1h"`)
+	}
 	fresh.awaitBackupOfAPut(t, "file://"+source, keyFile)
 	wantExit(t, two.operatorCommand(t, "join", tokenWord.FindString(output), "--yes"), 0,
 		"from before a recovery or restore", "The cluster has 2 members")

@@ -50,7 +50,7 @@ func DescribeBackup(b health.Backup, now time.Time) (Severity, string) {
 		if b.HasFailed {
 			severity = Problem
 		}
-		return severity, "NO BACKUP yet, this leader has not uploaded a restorable backup to " + b.Target
+		return severity, "NO UPLOAD yet, this leader has not confirmed a restorable backup in " + b.Target
 	case now.Sub(b.Last) > maxBackupAge:
 		return Problem, fmt.Sprintf("STALLED, last upload to %s was %s; see the leader's journal", b.Target, ago(b.Last))
 	case b.Broken:

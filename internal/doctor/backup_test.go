@@ -53,7 +53,7 @@ func TestBackupDescriptionReflectsItsAge(t *testing.T) {
 		`STALLED, last upload to file:///b "quoted"} 7 was 2 hours ago; see the leader's journal`,
 		"VERIFICATION FAILED, a test restore of g:broken did not reproduce the cluster's data; see the leader's journal",
 		"NOT VERIFIED recently, last verified 3 days ago, h:old; see the leader's journal",
-		"NO BACKUP yet, this leader has not uploaded a restorable backup to s3://c/d",
+		"NO UPLOAD yet, this leader has not confirmed a restorable backup in s3://c/d",
 		"FAULT, t:wiped was emptied; see the leader's journal",
 		"SNAPSHOTS FAIL, the last 3 did not reach u:full; see the leader's journal",
 	}

@@ -224,7 +224,7 @@ func TestEachProblemIsFoundWithItsRemedy(t *testing.T) {
 		{"a certificate from tomorrow", 3, func(e *examination) { e.Members[0].PeerCertificate.NotBefore = examined.Add(day) }, Problem, "certificates", "not valid before 2026-01-03", "clock"},
 		{"no backup", 3, func(e *examination) { e.builtinCA(1, 2).Members[0].facts.Backups = nil }, Note, "backup", "no continuous backup", "set backup"},
 		{"no backup of etcd", 3, func(e *examination) { e.Members[0].facts.Backups = nil }, Note, "backup", "no continuous backup", "kvd backup run"},
-		{"nothing ever sent", 3, func(e *examination) { e.Backups()[0] = health.Backup{Target: "x", HasFailed: true} }, Problem, "backup", "NO BACKUP", "journalctl"},
+		{"nothing ever sent", 3, func(e *examination) { e.Backups()[0] = health.Backup{Target: "x", HasFailed: true} }, Problem, "backup", "NO UPLOAD", "journalctl"},
 		{"a backup held up", 3, func(e *examination) { e.Backups()[0].Last = examined.Add(-time.Hour) }, Problem, "backup", "STALLED", "kvd backup list"},
 		{"a backup that is never verified", 3, func(e *examination) {
 			e.Backups()[0].Verifies, e.Backups()[0].HasFailed = true, true

@@ -30,12 +30,12 @@ func checkRetention(value string) error {
 
 // compactionSettings returns the retention that the flag requests, or else the default for an unused host
 // that has none. The default never discards a history that clients may already rely on.
-func (f creationFacts) compactionSettings() []config.Setting {
-	setsCompaction := f.config.Given(RetentionOption) || f.config.Given(modeOption)
+func (s setup) compactionSettings(isUnused bool) []config.Setting {
+	setsCompaction := s.config.Given(RetentionOption) || s.config.Given(modeOption)
 	switch {
-	case f.options.Retention != "":
-		return []config.Setting{{Name: RetentionOption, Value: f.options.Retention}}
-	case f.isUnused && !setsCompaction:
+	case s.options.Retention != "":
+		return []config.Setting{{Name: RetentionOption, Value: s.options.Retention}}
+	case isUnused && !setsCompaction:
 		return []config.Setting{{Name: RetentionOption, Value: defaultRetention}}
 	}
 	return nil

@@ -115,7 +115,7 @@ func (f creationFacts) draft(ctx context.Context, d decision) (task, []error) {
 		return task{show: f.show, act: f.act}, append(problems, f.planMove()...)
 	default:
 	}
-	settings := slices.Concat(f.memberSettings(), f.bootstrapSettings(f.token), f.compactionSettings())
+	settings := slices.Concat(f.memberSettings(), f.bootstrapSettings(f.token), f.compactionSettings(f.isUnused))
 	return task{show: f.show, act: f.act}, append(problems, f.planSettings(settings)...)
 }
 

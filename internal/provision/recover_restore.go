@@ -126,7 +126,8 @@ func (r *restoration) planSettings() error {
 		if err := r.options.findAddress(r.Console, true); err != nil {
 			return err
 		}
-		problems := append(r.options.checkAddress(), r.setup.planSettings(r.memberSettings())...)
+		settings := slices.Concat(r.memberSettings(), r.compactionSettings(true)) // A restore keeps no history.
+		problems := append(r.options.checkAddress(), r.setup.planSettings(settings)...)
 		return errors.Join(append(problems, r.config.checkWritable())...)
 	}
 	r.fresh = r.configured() && !r.data.has(pki.TLSDirectory, pki.PeerFile)
