@@ -343,8 +343,8 @@ func (s *site) split(recovered *host) string {
 	oracle.IP(recovered.t, recovered.namespace, "link", "set", "host0", "down")
 	others[0].waitFor("kvctl put original side --command-timeout=2s", "OK")
 	recovered.waitFor("kvctl status --command-timeout=2s", "NO QUORUM")
-	// The host still reaches the backup, so an upload by the other side stops the command. That side is now idle.
-	output := recovered.run("kvd cluster recover --yes || kvd cluster recover --yes || kvd cluster recover --yes")
+	// The command must not reach the backup either, because the other side's uploads would stop it.
+	output := recovered.run(`unshare --mount sh -c 'mount -t tmpfs hidden /mnt/backup && kvd cluster recover --yes'`)
 	oracle.IP(recovered.t, recovered.namespace, "link", "set", "host0", "up")
 	for _, h := range s.hosts {
 		h.waitFor("kvctl status --command-timeout=2s", "SEVERAL CLUSTERS")
