@@ -16,6 +16,7 @@ import (
 
 const (
 	commandTimeout = 90 * time.Second
+	backupWait     = 90 * time.Second // for which "kvd cluster recover" may watch a backup
 	rootPassword   = "secret"
 )
 
@@ -38,6 +39,9 @@ func (o *operator) execute(h *host, slip plan.Slip, line string) outcome {
 	defer o.changed()
 	defer func() { o.commands-- }()
 	timeout := commandTimeout + o.transferTime()
+	if strings.HasPrefix(line, "kvd cluster recover") {
+		timeout += backupWait
+	}
 	var first outcome
 	if slip == plan.Interrupted {
 		limit := []time.Duration{10 * time.Millisecond, 300 * time.Millisecond, 5 * time.Second}[rand.N(3)]
