@@ -123,6 +123,7 @@ func TestHealthDuringDefragmentationFollowsFeatureGate(t *testing.T) {
 }
 
 func TestDatabaseIsLockedInMemory(t *testing.T) {
+	testkit.RequireRoot(t) // The database exceeds an ordinary user's limit on locked memory.
 	t.Parallel()
 	for _, on := range []bool{true, false} {
 		reference, underTest := pair(t, fmt.Sprintf("--memory-mlock=%t", on))
