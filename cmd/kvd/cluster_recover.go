@@ -26,7 +26,8 @@ no data. If it is interrupted, run it again.
 
 Without --from, it recovers from the permanent loss of quorum and keeps this
 member's data. It changes nothing if the cluster has quorum, if its backup is still
-growing, or if another running member has newer data.
+growing, or if another running member has newer data. It first waits until the
+backup's latest upload is 90 seconds old.
 
 With --from, it restores a continuous backup or a snapshot file as a new cluster,
 with a new ID. It verifies the source before it moves this host's data aside. On a
