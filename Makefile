@@ -310,9 +310,6 @@ $(PREVIOUS_PACKAGES): test/.cache/system/packages-%:
 	mkdir $@.make/packages && mv $@.make/dist/kvd* $@.make/packages/
 	mv -T $@.make/packages $@ && rm -rf $@.make
 
-.PHONY: previous-packages
-previous-packages: $(PREVIOUS_PACKAGES)
-
 # The packages that booted hosts install.
 .PHONY: host-packages
 host-packages: $(PREVIOUS_PACKAGES)
