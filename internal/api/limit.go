@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/api/apierror"
 	"kvd/internal/base/clock"
 	"kvd/internal/limit/admission"
 	"kvd/internal/limit/usage"
@@ -37,7 +38,7 @@ func (e *limitError) Error() string { return e.GRPCStatus().Err().Error() }
 
 // GRPCStatus returns the status that is sent to the client.
 func (e *limitError) GRPCStatus() *status.Status {
-	return status.New(codes.ResourceExhausted, e.message)
+	return apierror.RoleLimit(e.limit.Kind, e.message)
 }
 
 // lowestLimit returns the lowest limit of the given kind, which must be a kind without a prefix.

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/api/apierror"
 	"kvd/internal/limit/usage"
 	"kvd/internal/testkit"
 )
@@ -297,7 +298,21 @@ func TestAWriteIsRejectedIfItsDeadlineIsTooCloseToWait(t *testing.T) {
 	u.putMany(5)
 	ctx, cancel := context.WithTimeout(u.ann, 4*time.Second)
 	defer cancel()
-	wantLimit(t, u.put(ctx, "a", 1), `writes-per-second=1 of role "r"`)
+	err := u.put(ctx, "a", 1)
+	if wantLimit(t, err, `writes-per-second=1 of role "r"`); !apierror.IsRateLimit(err) {
+		t.Errorf("clients do not recognize the rate limit in %v", err)
+	}
+}
+
+func TestAPrefixCannotMakeAnotherLimitLookLikeARateLimit(t *testing.T) {
+	u := serveUsers(t, Options{})
+	const prefix = "a/writes-per-second=1"
+	u.limit("r", usage.Keys, 1, prefix)
+	testkit.Must(t, u.put(u.ann, prefix+"/1", 1))
+	err := u.put(u.ann, prefix+"/2", 1)
+	if wantLimit(t, err, `keys=1 below "`+prefix+`" of role "r"`); apierror.IsRateLimit(err) {
+		t.Errorf("clients would retry after %v", err)
+	}
 }
 
 func TestThrottledWriteDoesNotDelayOtherCallers(t *testing.T) {

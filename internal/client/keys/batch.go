@@ -5,6 +5,8 @@ import (
 	"sync"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"kvd/internal/api/apierror"
 )
 
 // ErrSplit tells a Batcher that some keys of a transaction made it fail, and that it should send
@@ -67,7 +69,7 @@ func (b *Batcher[T]) sendOrSplit(part []T, commit func([]T) error) error {
 	switch {
 	case err == nil || len(part) == 1:
 		return err
-	case errors.Is(err, rpctypes.ErrTooManyOps), errors.Is(err, errSlowDown), isRateLimit(err):
+	case errors.Is(err, rpctypes.ErrTooManyOps), errors.Is(err, errSlowDown), apierror.IsRateLimit(err):
 		b.lowerMaxKeys(part)
 	case IsTooLarge(err):
 		b.lowerMaxBytes(part)

@@ -6,8 +6,9 @@ import (
 	"testing"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
+
+	"kvd/internal/api/apierror"
+	"kvd/internal/limit/usage"
 )
 
 func TestBatcherWritesInOrderWithFewRejections(t *testing.T) {
@@ -30,7 +31,7 @@ func TestBatcherWritesInOrderWithFewRejections(t *testing.T) {
 		"no limit":   {over(100, errors.New("beyond the initial limit")), 10},
 		"operations": {over(30, rpctypes.ErrTooManyOps), 42},
 		"bytes":      {over(30, rpctypes.ErrRequestTooLarge), 42},
-		"rate":       {over(30, status.Error(codes.ResourceExhausted, "writes-per-second")), 42},
+		"rate":       {over(30, apierror.RoleLimit(usage.Writes, "any text").Err()), 42},
 		"one key": {func(part []int) error { // Later transactions keep their size.
 			if len(part) > 1 && slices.Contains(part, 7) {
 				return ErrSplit

@@ -15,6 +15,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"kvd/internal/api/apierror"
 	"kvd/internal/base/bounded"
 	"kvd/internal/client/browse"
 )
@@ -130,7 +131,7 @@ func (c Cluster) swap(ctx context.Context, key string, old *mvccpb.KeyValue, val
 		}
 		return errors.New("another client changed or deleted the key while you were editing it")
 	}
-	if errors.Is(err, context.DeadlineExceeded) || isTransient(err) && !isRateLimit(err) {
+	if errors.Is(err, context.DeadlineExceeded) || isTransient(err) && !apierror.IsRateLimit(err) {
 		return fmt.Errorf("%w, so the edit may or may not have been saved", err)
 	}
 	return err

@@ -13,6 +13,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"kvd/internal/api/apierror"
 	"kvd/internal/base/prose"
 	"kvd/internal/client/browse"
 )
@@ -349,14 +350,14 @@ func (im *importer) commit(ctx context.Context, conditions []clientv3.Cmp, puts 
 		switch {
 		case err == nil:
 			return response.Succeeded, nil
-		case isRateLimit(err) && len(puts) > 1:
+		case apierror.IsRateLimit(err) && len(puts) > 1:
 			return false, errSlowDown
 		case IsTooLarge(err) && len(puts) == 1 && !fresh:
 			return false, errNeedsLookUp
 		case IsTooLarge(err) && len(puts) == 1:
 			_, err = im.cluster.Client.Do(ctx, puts[0])
 		}
-		lostResponse := errors.Is(err, context.DeadlineExceeded) || isTransient(err) && !isRateLimit(err)
+		lostResponse := errors.Is(err, context.DeadlineExceeded) || isTransient(err) && !apierror.IsRateLimit(err)
 		// etcd applies a transaction that crosses the quota, and then reports that it has no space.
 		uncertain = uncertain || lostResponse || errors.Is(err, rpctypes.ErrNoSpace)
 		return err == nil, err

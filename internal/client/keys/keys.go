@@ -77,12 +77,7 @@ func isTransient(err error) bool {
 	overloaded := err != nil && strings.HasSuffix(err.Error(), rpctypes.ErrTooManyRequests.Error())
 	isCorrupt := errors.Is(err, apierror.ErrCorruptMember) // The client has tried all endpoints.
 	unavailable := status.Code(err) == codes.Unavailable && !isCorrupt
-	return overloaded || unavailable || isRateLimit(err)
-}
-
-// isRateLimit reports whether kvd rejected a request because of a role's limit on a rate.
-func isRateLimit(err error) bool {
-	return status.Code(err) == codes.ResourceExhausted && strings.Contains(err.Error(), "per-second")
+	return overloaded || unavailable || apierror.IsRateLimit(err)
 }
 
 // IsTooLarge reports whether a request or its response exceeds a size limit of the server or of gRPC.

@@ -6,19 +6,16 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
+	"kvd/internal/api/apierror"
 	"kvd/internal/backup/restore"
 	"kvd/internal/base/clock"
 	"kvd/internal/client/keys"
-	"kvd/internal/limit/usage"
 )
 
 // txnKeys and txnBytes are the initial limits on the size of a transaction. They are within the
@@ -165,14 +162,9 @@ func (a *applier) commit(ctx context.Context, puts []write) error {
 func (a *applier) send(ctx context.Context, puts []write) (response *pb.TxnResponse, err error) {
 	err = clock.Backoff{Delay: retryPause, Limit: retryFor}.Retry(ctx, func(time.Duration) (bool, error) {
 		response, err = callWithRetry(ctx, a.cluster.KV.Txn, txnOf(puts))
-		return len(puts) == 1 && isExhausted(err, string(usage.Writes)), err
+		return len(puts) == 1 && apierror.IsRateLimit(err), err
 	})
 	return response, err
-}
-
-// isExhausted reports whether err is a ResourceExhausted status whose message contains text.
-func isExhausted(err error, text string) bool {
-	return status.Code(err) == codes.ResourceExhausted && strings.Contains(err.Error(), text)
 }
 
 // txnOf returns a transaction that writes the keys if they are unmodified since the comparison. For
