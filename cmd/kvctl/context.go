@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/base/shell"
 	"kvd/internal/client/certdir"
 	"kvd/internal/doctor"
 	"kvd/internal/pki/clientcert"
@@ -39,6 +40,7 @@ func (p *program) applyContext(flags *pflag.FlagSet) error {
 	g.cacert = dir.CA()
 	g.cert = dir.Cert()
 	g.key = dir.Key()
+	p.shell.ContextFlags = []string{"--cacert=" + shell.Quote(g.cacert), "--cert=" + shell.Quote(g.cert), "--key=" + shell.Quote(g.key)}
 	return nil
 }
 

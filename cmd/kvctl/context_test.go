@@ -1,11 +1,13 @@
 package main
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
 
+	"kvd/internal/health/remedy"
 	"kvd/internal/testkit"
 )
 
@@ -37,5 +39,23 @@ func TestContextThatNamesNoSingleClusterIsRejected(t *testing.T) {
 		if r := runWith([]string{"HOME=" + home, c.variable}, "", strings.Fields(c.line)); !strings.Contains(r.errs, c.want) {
 			t.Errorf("%s: got %q, want %q", c.line, r.errs, c.want)
 		}
+	}
+}
+
+// A context cannot be combined with --endpoints, so such a command must name the context's files.
+func TestCommandForOneEndpointKeepsTheCredentialsOfAContext(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	for name, content := range map[string]string{"a.crt": "", "a.key": "", "ca.crt": "", "endpoints": "https://127.0.0.1:1\n"} {
+		testkit.Must(t, os.WriteFile(filepath.Join(dir, name), []byte(content), 0o600))
+	}
+	p := &program{}
+	flags := newRootCommand(p, "").PersistentFlags()
+	testkit.Must(t, flags.Set(contextFlag, dir))
+	p.noteConnection(flags)
+	testkit.Must(t, p.applyContext(flags))
+	want := fmt.Sprintf(`"kvctl --cacert=%[1]s/ca.crt --cert=%[1]s/a.crt --key=%[1]s/a.key defrag --endpoints=b:1"`, dir)
+	if got := p.say(remedy.KvctlAt("b:1", "defrag")); got != want {
+		t.Errorf("got %s, want %s", got, want)
 	}
 }

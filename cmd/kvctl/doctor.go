@@ -88,17 +88,6 @@ func (s *session) examine(ctx context.Context, client *doctor.Client) ([]doctor.
 	}}, nil
 }
 
-// explainSilence returns the likely causes of a timeout for which the client library has logged no known error.
-func (s *session) explainSilence(ctx context.Context) remedy.Remedy {
-	switch {
-	case s.UsesLocalSocket():
-		return remedy.New("the member's local socket is silent, so its process may be frozen or overloaded")
-	case s.AnyMayListen(ctx):
-		return remedy.New(mayBeStarting(), remedy.Then, "A firewall or a frozen process has the same effect")
-	}
-	return remedy.New("this host cannot connect to that address; check --endpoints and the network")
-}
-
 func (s *session) pendingRecoveries(ctx context.Context) []doctor.Finding {
 	o := &support.Options{FindKvd: subprocess.FindKvd}
 	if file := s.getenv("KVD_CONFIG_FILE"); file != "" {
@@ -113,12 +102,17 @@ type diagnosis []finding
 // finding is a finding whose remedy has been rendered.
 type finding struct {
 	doctor.Finding
-	Remedy string `json:"remedy,omitempty"`
+	Remedy string   `json:"remedy,omitempty"`
+	words  []string // of Remedy, escaped
 }
 
 func newDiagnosis(findings []doctor.Finding, shell remedy.Shell) (d diagnosis) {
 	for _, f := range findings {
-		d = append(d, finding{f, f.Remedy.Render(shell, "")})
+		words := f.Remedy.Words(shell)
+		for i := range words {
+			words[i] = escaped(words[i])
+		}
+		d = append(d, finding{f, f.Remedy.Render(shell, ""), words})
 	}
 	return d
 }
@@ -155,10 +149,8 @@ func (d diagnosis) simple(out *outputBuffer) {
 		if text := d[i+1:].leadingConsequences(); text != "" {
 			out.wrapped(strings.Repeat(" ", indent-1), text)
 		}
-		if f.Remedy != "" {
-			for i, line := range prose.Wrap(escaped(f.Remedy), width) {
-				out.linef("%*s%s", indent, []string{"-> ", ""}[min(i, 1)], line)
-			}
+		for i, line := range prose.Fill(f.words, width) {
+			out.linef("%*s%s", indent, []string{"-> ", ""}[min(i, 1)], line)
 		}
 	}
 	out.linef("\n%s, %s, %d checks passed",

@@ -8,6 +8,7 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"time"
 
@@ -164,6 +165,8 @@ func (s *session) connectionRemedy(err error) remedy.Remedy {
 	case doctor.Refused.In(cause):
 		return remedy.New("nothing is listening at ", where, "; check that kvd is running there (", remedy.State(),
 			") and that --endpoints is correct")
+	case doctor.NoRoute.In(cause):
+		return remedy.New("there is no route to ", where, "; check that the host is up, and that --endpoints is correct")
 	case doctor.NoSuchHost.In(cause):
 		return remedy.New("cannot resolve a host name in ", where, "; check --endpoints")
 	case doctor.BadCertificate.In(cause):
@@ -210,8 +213,7 @@ func (p *program) noteConnection(fs *pflag.FlagSet) {
 	for _, name := range selectors {
 		for _, prefix := range envPrefixes {
 			if value := p.getenv(envName(prefix, name)); value != "" {
-				p.shell.Variables = append(p.shell.Variables, envName(prefix, name)+"="+shell.Quote(value))
-				break
+				p.shell.Variables = append(p.shell.Variables, envName(prefix, name)+"="+shell.Quote(withoutUserinfo(value)))
 			}
 		}
 	}
@@ -226,7 +228,7 @@ func givenFlags(fs *pflag.FlagSet, names ...string) (words []string) {
 		}
 		value := f.Value.String()
 		if list, ok := f.Value.(pflag.SliceValue); ok {
-			value = strings.Join(list.GetSlice(), ",")
+			value = withoutUserinfo(strings.Join(list.GetSlice(), ","))
 		}
 		if name == "user" {
 			value, _, _ = strings.Cut(value, ":")
@@ -234,4 +236,9 @@ func givenFlags(fs *pflag.FlagSet, names ...string) (words []string) {
 		words = append(words, "--"+name+"="+shell.Quote(value))
 	}
 	return words
+}
+
+// withoutUserinfo removes the names and passwords from a list of URLs. The client ignores them.
+func withoutUserinfo(urls string) string {
+	return regexp.MustCompile(`://[^/]*@`).ReplaceAllString(urls, "://")
 }

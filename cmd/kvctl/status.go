@@ -124,18 +124,29 @@ func (s *session) survey(ctx context.Context, client *doctor.Client) (*doctor.Cl
 		return nil, cli.Failf(cli.ExitInterrupted, "interrupted")
 	case errors.As(err, &dialErr):
 		return nil, s.explainLogin(ctx, dialErr)
-	case errors.Is(err, context.DeadlineExceeded) && !s.UsesLocalSocket() && s.AnyMayListen(ctx):
-		return nil, s.clusterError(cli.ExitError, fmt.Errorf("%w: %s", err, s.say(mayBeStarting())))
+	case errors.Is(err, context.DeadlineExceeded) && len(s.connectionRemedy(err)) == 0:
+		return nil, s.clusterError(cli.ExitError, fmt.Errorf("%w: %s", err, s.say(s.explainSilence(ctx))))
 	case err != nil:
 		return nil, s.clusterError(cli.ExitError, err)
 	}
 	return v, nil
 }
 
-// mayBeStarting explains an endpoint that neither responds nor refuses the connection.
-func mayBeStarting() remedy.Remedy {
+// explainSilence returns the likely causes of a timeout for which the client library has logged no known error.
+func (s *session) explainSilence(ctx context.Context) remedy.Remedy {
+	_, isSocket := s.GivenSocket()
+	mayListen := s.AnyMayListen(ctx)
+	switch {
+	case !mayListen && isSocket:
+		return remedy.New("this user cannot connect to that socket; check that kvd is running (", remedy.State(), ")")
+	case !mayListen:
+		return remedy.New("this host cannot connect to that address; check --endpoints and the network")
+	case s.UsesLocalSocket():
+		return remedy.New("the member's local socket is silent, so its process may be frozen or overloaded")
+	}
 	return remedy.New("one possible cause is a starting member, which is silent until it has caught up; on its host, ",
-		remedy.Sudo("kvctl doctor"), " without --endpoints shows what it is waiting for")
+		remedy.Sudo("kvctl doctor"), " without --endpoints shows what it is waiting for",
+		remedy.Then, "A firewall or a frozen process has the same effect")
 }
 
 // explainLogin adds the likely cause to the error if a login timed out or found no leader.
@@ -150,8 +161,9 @@ func (s *session) explainLogin(ctx context.Context, failed *cli.Error) error {
 	if !s.AnyMayListen(ctx) {
 		return failed
 	}
-	err := fmt.Errorf("%w: logging in needs a quorum and an endpoint that can write, which a starting member cannot; to avoid the login, "+
-		"run %s on a member's host without --user and --endpoints, which uses the local socket",
+	err := fmt.Errorf("%w: logging in needs a quorum and an endpoint that can write, which a starting member cannot; "+
+		"a firewall has the same effect; to avoid the login, run %s on a member's host without --user and --endpoints, "+
+		"which uses the local socket",
 		failed.Err, s.say(remedy.Sudo("kvctl status")))
 	return &cli.Error{Code: failed.Code, Hint: failed.Hint, Err: err}
 }

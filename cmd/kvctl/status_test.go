@@ -12,16 +12,30 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/doctor"
+	"kvd/internal/health/remedy"
 	"kvd/internal/testkit"
 )
 
 func TestFindingsFitIntoTheTerminal(t *testing.T) {
 	for _, width := range []int{40, 80, 200} {
 		g := &outputBuffer{width: width}
-		diagnosis{{doctor.Finding{Severity: doctor.Problem, Check: "space", Found: strings.Repeat("seen ", 50)}, strings.Repeat("do this ", 50)}}.simple(g)
+		advice := remedy.New(strings.Repeat("do this ", 50))
+		f := doctor.Finding{Severity: doctor.Problem, Check: "space", Found: strings.Repeat("seen ", 50), Remedy: advice}
+		newDiagnosis([]doctor.Finding{f}, remedy.Shell{}).simple(g)
 		if widest(g.String()) > width {
 			t.Errorf("%d columns have\n%s", width, g)
 		}
+	}
+}
+
+// On a line of its own, "kvctl compaction 10" would compact the cluster on the reader's host.
+func TestNoCommandIsBrokenAcrossLines(t *testing.T) {
+	shell := remedy.Shell{Variables: []string{"ETCDCTL_ENDPOINTS=" + strings.Repeat("http://127.0.0.1:3379,", 3)}}
+	f := doctor.Finding{Remedy: remedy.New("compact the history (", remedy.Kvctl("compaction 10"), "), or raise the quota")}
+	for _, width := range []int{0, 40, 80, 200} {
+		out := &outputBuffer{width: width}
+		newDiagnosis([]doctor.Finding{f}, shell).simple(out)
+		testkit.Contains(t, out.String(), "("+shell.Variables[0]+" kvctl compaction 10),")
 	}
 }
 
@@ -69,10 +83,12 @@ func TestStatusShowsADisabledQuotaAsNone(t *testing.T) {
 }
 
 func TestConsequencesAreFoldedIntoOneLine(t *testing.T) {
-	d := diagnosis{{doctor.Finding{Severity: doctor.Problem, Check: "disks", Found: "hung"}, "fix it"}}
+	findings := []doctor.Finding{{Severity: doctor.Problem, Check: "disks", Found: "hung", Remedy: remedy.New("fix it")}}
 	for _, found := range []string{"a", "b", "c", "d", "e"} {
-		d = append(d, finding{doctor.Finding{Severity: doctor.Problem, Check: "quorum", Found: found, CausedBy: "disks"}, "hidden"})
+		findings = append(findings,
+			doctor.Finding{Severity: doctor.Problem, Check: "quorum", Found: found, CausedBy: "disks", Remedy: remedy.New("hidden")})
 	}
+	d := newDiagnosis(findings, remedy.Shell{})
 	g := &outputBuffer{}
 	d.simple(g)
 	const want = "problem disks hung consequences: a; b; c; 2 more (-w table) -> fix it 1 problem, 0 warnings, 0 checks passed"

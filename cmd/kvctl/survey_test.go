@@ -74,10 +74,13 @@ func TestDoctorSuspectsAStartingMemberOnlyAtASilentClientPort(t *testing.T) {
 	dir := t.TempDir()
 	frozen := testkit.Value(net.Listen("unix", filepath.Join(dir, apiclient.SocketName)))(t)
 	defer frozen.Close()
-	for name, want := range map[string]string{apiclient.SocketName: "may be frozen", "missing.sock": "cannot connect to that address"} {
-		r := runWith(nil, "", []string{"doctor", "-w", "json", "--endpoints=unix://" + filepath.Join(dir, name), "--command-timeout=300ms"})
-		if r.code != cli.ExitError || !strings.Contains(r.out, want) || strings.Contains(r.out, "a starting member") {
-			t.Errorf("%s: %+v", name, r)
+	for parent, want := range map[string]string{dir: "may be frozen", t.TempDir(): "cannot connect to that socket"} {
+		for _, command := range []string{"status", "doctor"} {
+			endpoint := "--endpoints=unix://" + filepath.Join(parent, apiclient.SocketName)
+			r := runWith(nil, "", []string{command, "-w", "json", endpoint, "--command-timeout=300ms"})
+			if said := r.out + r.errs; r.code != cli.ExitError || !strings.Contains(said, want) || strings.Contains(said, "a starting member") {
+				t.Errorf("%s: got %+v, want %q", command, r, want)
+			}
 		}
 	}
 }
@@ -88,6 +91,16 @@ func TestRemediesNameTheEndpointsWithoutATerminal(t *testing.T) {
 	a, _ := newFakes(t)
 	r := runWith(nil, "", []string{"doctor", "-w", "json", "--endpoints", a.addr})
 	testkit.Contains(t, r.out, "kvctl --endpoints="+a.addr+" ")
+}
+
+func TestRemediesOmitThePasswordInAURL(t *testing.T) {
+	t.Parallel()
+	a, _ := newFakes(t)
+	endpoint := "http://ann:secret@" + a.addr
+	r := runWith(nil, "", []string{"doctor", "-w", "json", "--endpoints", endpoint})
+	testkit.Contains(t, r.out, "kvctl --endpoints=http://"+a.addr+" ")
+	r = runWith([]string{"ETCDCTL_ENDPOINTS=" + endpoint}, "", []string{"doctor", "-w", "json"})
+	testkit.Contains(t, r.out, "ETCDCTL_ENDPOINTS=http://"+a.addr+" kvctl ")
 }
 
 func TestDoctorReportsAMemberThatIsDownAsAFinding(t *testing.T) {

@@ -18,8 +18,11 @@ func Plural(n int, noun string) string {
 }
 
 // Wrap breaks text at spaces into lines of at most width bytes. A longer word gets its own line.
-func Wrap(text string, width int) (lines []string) {
-	for word := range strings.FieldsSeq(text) {
+func Wrap(text string, width int) []string { return Fill(strings.Fields(text), width) }
+
+// Fill is like Wrap, for text that is already split. It does not break a word that contains spaces.
+func Fill(words []string, width int) (lines []string) {
+	for _, word := range words {
 		if last := len(lines) - 1; last >= 0 && len(lines[last])+1+len(word) <= width {
 			lines[last] += " " + word
 		} else {

@@ -86,6 +86,23 @@ func (r Remedy) Render(sh Shell, mark string) string {
 	return strings.Join(steps, " ")
 }
 
+// Words splits the rendered remedy where a line may break. That is never within a command, because a part of a command
+// could reach another cluster.
+func (r Remedy) Words(sh Shell) (words []string) {
+	for _, spans := range r.Spans(sh) {
+		words = append(words, "")
+		for _, s := range spans {
+			pieces := []string{s.Text}
+			if !s.IsCommand {
+				pieces = strings.Split(s.Text, " ")
+			}
+			words[len(words)-1] += pieces[0]
+			words = append(words, pieces[1:]...)
+		}
+	}
+	return words
+}
+
 // String renders the remedy for a reader whose shell is unknown, as that of a log is.
 func (r Remedy) String() string { return r.Render(Shell{}, `"`) }
 

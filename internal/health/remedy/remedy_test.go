@@ -12,7 +12,7 @@ func TestCommandsFitTheShellAndProseIsLeftAlone(t *testing.T) {
 	const plain = ". |kvctl top|. |kvctl defrag --endpoints='b 1'|. "
 	for want, sh := range map[string]Shell{
 		plain + onHost: {},
-		". |V=1 kvctl --endpoints=a --user=u top|. |kvctl --user=u defrag --endpoints='b 1'|. " + onHost:                              connected,
+		". |V=1 kvctl --endpoints=a --user=u top|. |env -u V kvctl --user=u defrag --endpoints='b 1'|. " + onHost:                     connected,
 		plain + "|kvctl defrag||kvctl ui||podman logs CONTAINER||podman ps -a||kvd config check||podman inspect CONTAINER|KVD_BACKUP": {Supervisor: Podman},
 		plain + "|kvctl defrag||kvctl ui||kubectl logs POD||kubectl get pods||kvd config check||kubectl describe pod POD|KVD_BACKUP":  {Supervisor: Kubectl},
 	} {

@@ -16,6 +16,7 @@ type Shell struct {
 	Variables       []string // select the cluster, and may have been set for that command only
 	ClusterFlags    []string
 	CredentialFlags []string
+	ContextFlags    []string // the credentials that a context among ClusterFlags supplies
 }
 
 // Supervisor is the program that runs a member.
@@ -110,8 +111,8 @@ func (sh Shell) render(p Part) string {
 	switch p.kind {
 	case kvctl:
 		if p.endpoint != "" {
-			words := slices.Concat([]string{"kvctl"}, sh.CredentialFlags, []string{p.text, "--endpoints=" + shell.Quote(p.endpoint)})
-			return strings.Join(words, " ")
+			args := []string{p.text, "--endpoints=" + shell.Quote(p.endpoint)}
+			return strings.Join(slices.Concat(sh.unsetVariables(), []string{"kvctl"}, sh.ContextFlags, sh.CredentialFlags, args), " ")
 		}
 		return strings.Join(slices.Concat(sh.Variables, []string{"kvctl"}, sh.ClusterFlags, sh.CredentialFlags, []string{p.text}), " ")
 	case option:
@@ -130,4 +131,17 @@ func (sh Shell) render(p Part) string {
 	default:
 		return p.text
 	}
+}
+
+// unsetVariables returns the words that run a command without Variables, which kvctl rejects beside --endpoints.
+func (sh Shell) unsetVariables() []string {
+	if len(sh.Variables) == 0 {
+		return nil
+	}
+	words := []string{"env"}
+	for _, assignment := range sh.Variables {
+		name, _, _ := strings.Cut(assignment, "=")
+		words = append(words, "-u", name)
+	}
+	return words
 }
