@@ -3,6 +3,7 @@ package cluster
 import (
 	"bytes"
 	"cmp"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -68,6 +69,11 @@ func (o *operator) recoverOn(h *host, fromBackup bool, slip plan.Slip) bool {
 		kind = "a former leader"
 	}
 	result := o.executeToEnd(h, slip, line)
+	// Under load, a survivor has writes that the backup lacks. The operator gives them up, as the command offers.
+	if offer := regexp.MustCompile(`to use the backup as it is, add (--revision \d+)`).FindStringSubmatch(result.output); offer != nil {
+		clear(held)
+		result = o.executeToEnd(h, "", line+" "+offer[1])
+	}
 	// The command's promises hold for what it could see, so nothing may have changed meanwhile.
 	stopped := h.service.commandStoppedAt
 	hadQuorum := old.lastWrite > asked && len(witnesses) >= old.quorum()
