@@ -100,10 +100,12 @@ func NewCore(o CoreOptions, storage raft.Storage, log *slog.Logger) (*Core, erro
 // Raft starts a campaign when its clock runs out, so a member that must not campaign withholds the
 // ticks. Raft would then trust a dead leader forever and ignore all candidates. The member therefore
 // keeps its own election clock, and makes raft forget a leader that has been silent for too long.
+// So does a learner, which never campaigns.
 func (c *Core) Tick() {
 	leaderSilent := c.guard.tick(c.Leading())
+	isLearner := slices.Contains(c.conf.GetLearners(), c.self)
 	switch {
-	case c.Leading() || c.mayCampaign():
+	case c.Leading() || c.mayCampaign() && !isLearner:
 		c.node.Tick()
 	case leaderSilent:
 		c.node.ForgetLeader() //nolint:errcheck // raft returns no error for this message

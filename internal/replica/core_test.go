@@ -428,6 +428,32 @@ func TestCoreWithLearnerIsNotSingleMember(t *testing.T) {
 	}
 }
 
+// Otherwise it would believe that its cluster has quorum, and dispute its removal by a recovery.
+func TestLearnerForgetsASilentLeader(t *testing.T) {
+	b := newCoreCluster(t, 1, 2, 3)
+	for _, c := range b.cores {
+		c.core.Change(&raftpb.ConfChange{Type: raftpb.ConfChangeAddLearnerNode.Enum(), NodeId: new(uint64(3))})
+	}
+	leader, learner := b.cores[1].core, b.cores[3].core
+	testkit.Must(t, leader.Campaign())
+	b.work()
+	wantLeaderAfterTicks := func(want uint64, ticking ...*Core) {
+		t.Helper()
+		for range 20 {
+			for _, c := range ticking {
+				c.Tick()
+			}
+			b.work()
+		}
+		if got := learner.node.BasicStatus().Lead; got != want {
+			t.Errorf("the learner follows %d, want %d", got, want)
+		}
+	}
+	wantLeaderAfterTicks(1, leader, learner)
+	wantLeaderAfterTicks(0, learner)
+	wantLeaderAfterTicks(1, leader, learner)
+}
+
 // Otherwise the other voters could elect a member that forgets the term in a crash, and leads it again.
 func TestVoteRequestIsSentOnlyAfterItsTermIsDurable(t *testing.T) {
 	b := newCoreCluster(t, 1, 2, 3)
