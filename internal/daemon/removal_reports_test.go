@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"kvd/internal/bootstrap"
+	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
 	"kvd/internal/testkit"
 )
@@ -233,6 +234,20 @@ func TestASplitStaysReportedAfterTheRecoveredMemberWasRemoved(t *testing.T) {
 	wantSplit(t, all[0], "m0, m1 (revision 3)", "m2 (revision 2)")
 	wantSplit(t, all[1], "m0, m1 (revision 3)", "m2 (revision 2)")
 	wantSplit(t, all[2], "m2 (revision 2)", "m0, m1 (revision 3)")
+}
+
+// The recovered member's request may have waited at the address of a host that has joined it meanwhile.
+func TestAConnectedPeerIsNotTheOtherSideOfASplit(t *testing.T) {
+	t.Parallel()
+	const connected, cutOff = 1, 2
+	peers := map[member.ID]time.Time{connected: time.Now()}
+	w := &splitBrainWatch{activeSince: func(id member.ID) time.Time { return peers[id] }}
+	for survivor, want := range map[member.ID]bool{connected: false, cutOff: true, 0: true} {
+		w.lastSeen.Store(&seenSide{peer.Side{Survivor: survivor}, time.Now()})
+		if got := w.otherSide() != nil; got != want {
+			t.Errorf("the side of %v counts as the other one: %v, want %v", survivor, got, want)
+		}
+	}
 }
 
 func TestARecoveredMemberStopsLookingForItsFormerMembers(t *testing.T) {

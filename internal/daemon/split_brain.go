@@ -55,6 +55,8 @@ type splitBrainWatch struct {
 	tls      func() *tls.Config
 	lastSeen atomic.Pointer[seenSide] // nil before the first
 
+	activeSince func(member.ID) time.Time // see peer.Transport.ActiveSince
+
 	// Only run uses the fields below.
 	posted   string // the members that the notice names; "" without a notice
 	postedAt time.Time
@@ -74,6 +76,7 @@ func newSplitBrainWatch(m *memberRole) *splitBrainWatch {
 		cluster: m.cluster, id: m.opened.Cluster, log: m.opened.Log, reports: newRemovalReports(m, m.config.Paths()),
 		former:  &formerMembers{cluster: m.opened.Cluster, members: members, paths: m.config.Paths(), logger: m.logger},
 		notices: m.info.notices, config: m.config, tls: m.tls.peers.Client,
+		activeSince: m.transport.ActiveSince,
 	}
 	w.former.load()
 	if r := w.former.record.Load(); len(r.Former) > 0 && r.Certificate == nil && hasManagedCertificates(m.config) {
@@ -192,11 +195,15 @@ func (w *splitBrainWatch) hasRemovedAny(members []member.Member) bool {
 }
 
 // otherSide returns the other side, or nil if there is no recent sign of one.
+//
+// A connected peer is on this side. Its request omits this member if it was sent to a former member's address just
+// before this member joined there.
 func (w *splitBrainWatch) otherSide() *peer.Side {
-	if s := w.lastSeen.Load(); s != nil && time.Since(s.at) <= reportLifetime {
-		return &s.Side
+	s := w.lastSeen.Load()
+	if s == nil || time.Since(s.at) > reportLifetime || !w.activeSince(s.Survivor).IsZero() {
+		return nil
 	}
-	return nil
+	return &s.Side
 }
 
 // exchangeWith exchanges sides with members. It returns those whose addresses now belong to this cluster or to
