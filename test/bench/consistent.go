@@ -55,15 +55,15 @@ type consistentStage struct {
 	puts   []op // directly to the members, to keys that the server does not watch
 }
 
-// consistentRounds runs the workloads on one subject after the other.
+// consistentRounds runs the workloads on one subject after the other or, with -turns, on all subjects alternately.
 func (b *benchmark) consistentRounds(ctx context.Context) error {
 	chosen := selectWorkloads(consistentWorkloads(), func(w consistentWorkload) bool { return b.options.wants(w.name) })
 	if len(chosen) == 0 {
 		return nil
 	}
-	for _, sub := range b.results.Subjects {
-		if err := b.runConsistent(ctx, sub, chosen); err != nil {
-			if err := b.record(ctx, measurement{Workload: "consistent reads", Subject: sub.Name, Round: 1}, err); err != nil {
+	for subs := range b.groups() {
+		if err := b.runConsistent(ctx, subs, chosen); err != nil {
+			if err := b.record(ctx, measurement{Workload: "consistent reads", Subject: subs[0].Name, Round: 1}, err); err != nil {
 				return err
 			}
 		}
@@ -71,33 +71,37 @@ func (b *benchmark) consistentRounds(ctx context.Context) error {
 	return nil
 }
 
-// runConsistent runs all rounds on one cluster, with one start each of kubecache and kube-apiserver.
-func (b *benchmark) runConsistent(ctx context.Context, sub *subject, chosen []consistentWorkload) error {
-	cs, remove, err := b.newClusterStage(1, sub, clusterSize)
-	if err != nil {
-		return err
+// runConsistent runs all rounds on one cluster per subject, with one start each of kubecache and kube-apiserver.
+func (b *benchmark) runConsistent(ctx context.Context, subs []*subject, chosen []consistentWorkload) error {
+	var stages []*consistentStage
+	for _, sub := range subs {
+		cs, remove, err := b.newClusterStage(1, sub, clusterSize)
+		if err != nil {
+			return err
+		}
+		defer remove()
+		cs.options.compaction = time.Hour // A compaction would disturb only some of the rounds.
+		if err := cs.cluster.start(ctx); err != nil {
+			return err
+		}
+		puts, closeAll, err := unwatchedPuts(cs.cluster.members)
+		if err != nil {
+			return err
+		}
+		defer closeAll()
+		stages = append(stages, &consistentStage{clusterStage: cs, puts: puts})
 	}
-	defer remove()
-	cs.options.compaction = time.Hour // A compaction would disturb only some of the rounds.
-	if err := cs.cluster.start(ctx); err != nil {
-		return err
-	}
-	puts, closeAll, err := unwatchedPuts(cs.cluster.members)
-	if err != nil {
-		return err
-	}
-	defer closeAll()
 	for _, kubeCache := range []bool{true, false} {
 		own := selectWorkloads(slices.Clone(chosen), func(w consistentWorkload) bool { return w.kubeCache == kubeCache })
-		if err := b.runOnServer(ctx, sub, &consistentStage{clusterStage: cs, puts: puts}, own); err != nil {
+		if err := b.runOnServers(ctx, subs, stages, own); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// runOnServer starts the server that the workloads share, and runs all their rounds.
-func (b *benchmark) runOnServer(ctx context.Context, sub *subject, s *consistentStage, chosen []consistentWorkload) (err error) {
+// runOnServers starts, for each subject, the server that the workloads share, and runs all their rounds.
+func (b *benchmark) runOnServers(ctx context.Context, subs []*subject, stages []*consistentStage, chosen []consistentWorkload) (err error) {
 	if len(chosen) == 0 {
 		return nil
 	}
@@ -105,25 +109,36 @@ func (b *benchmark) runOnServer(ctx context.Context, sub *subject, s *consistent
 	if chosen[0].kubeCache {
 		start, warmUp = startKubeCache, 0
 	}
-	if s.server, err = start(ctx, s.clusterStage); err != nil {
-		return err
+	for _, s := range stages {
+		if s.server, err = start(ctx, s.clusterStage); err != nil {
+			return err
+		}
+		defer s.server.Kill()
 	}
-	defer s.server.Kill()
 	if err := clock.Sleep(ctx, warmUp); err != nil {
 		return err
 	}
 	for _, w := range chosen {
-		run := func(ctx context.Context, _ *clusterStage) (metrics, error) { return w.run(s, ctx) }
-		for round := 1; round <= b.options.rounds && (round == 1 || !w.once); round++ {
-			s.stage = b.stage(round)
-			m, err := s.runWorkload(ctx, clusterWorkload{w.name, run})
-			if err := b.record(ctx, measurement{w.name, sub.Name, round, m, ""}, err); err != nil {
-				return err
-			}
-			if err := errors.Join(s.server.alive(), s.cluster.alive()); err != nil {
-				return fmt.Errorf("%s: %w", w.name, err)
+		for round := 1; round <= b.options.rounds*b.options.turns && (round == 1 || !w.once); round++ {
+			for i, s := range stages {
+				if err := b.runConsistentRound(ctx, subs[i], s, w, round); err != nil {
+					return err
+				}
 			}
 		}
+	}
+	return nil
+}
+
+func (b *benchmark) runConsistentRound(ctx context.Context, sub *subject, s *consistentStage, w consistentWorkload, round int) error {
+	s.stage = b.stage(round)
+	run := func(ctx context.Context, _ *clusterStage) (metrics, error) { return w.run(s, ctx) }
+	m, err := s.runWorkload(ctx, clusterWorkload{w.name, run})
+	if err := b.record(ctx, measurement{w.name, sub.Name, round, m, ""}, err); err != nil {
+		return err
+	}
+	if err := errors.Join(s.server.alive(), s.cluster.alive()); err != nil {
+		return fmt.Errorf("%s: %w", w.name, err)
 	}
 	return nil
 }

@@ -3,18 +3,23 @@ package main
 import (
 	"context"
 	"fmt"
+	"iter"
 	"slices"
 )
 
-// eachRound calls runRound for each subject in turn, in every round. With -turns, it calls it for all subjects
-// together.
-func (b *benchmark) eachRound(ctx context.Context, name string, runRound func(round int, subs []*subject) error) error {
+// groups yields the subjects that run together: each one alone or, with -turns, all of them.
+func (b *benchmark) groups() iter.Seq[[]*subject] {
 	together := 1
 	if b.options.turns > 1 {
 		together = len(b.results.Subjects)
 	}
+	return slices.Chunk(b.results.Subjects, together)
+}
+
+// eachRound calls runRound for each group of subjects in turn, in every round.
+func (b *benchmark) eachRound(ctx context.Context, name string, runRound func(round int, subs []*subject) error) error {
 	for round := 1; round <= b.options.rounds; round++ {
-		for subs := range slices.Chunk(b.results.Subjects, together) {
+		for subs := range b.groups() {
 			if err := runRound(round, subs); err != nil {
 				err = fmt.Errorf("%s in round %d: %w", name, round, err)
 				if err := b.record(ctx, measurement{Workload: name, Subject: subs[0].Name, Round: round}, err); err != nil {
