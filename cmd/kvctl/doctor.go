@@ -74,16 +74,12 @@ func (s *session) examine(ctx context.Context, client *doctor.Client) ([]doctor.
 		defer s.bar("comparing the members' data", 0, nil).Clear()
 		return doctor.Examine(ctx, client, v, doctor.Options{Hashes: true, CertificateFile: s.globals.cert}), nil
 	}
-	advice := s.connectionRemedy(err)
-	if !errors.Is(err, context.DeadlineExceeded) || len(advice) == 0 && s.LogsIn() { // explainLogin knows more.
+	if !errors.Is(err, context.DeadlineExceeded) || s.LogsIn() && len(s.connectionRemedy(err)) == 0 { // explainLogin knows more.
 		return nil, err
-	}
-	if len(advice) == 0 {
-		advice = s.explainSilence(ctx)
 	}
 	return []doctor.Finding{{
 		Severity: doctor.Problem, Check: "endpoints", Found: "cannot query a member at " + strings.Join(s.Spec.Endpoints, ", "),
-		Remedy: remedy.New(advice, remedy.Then, "On the member's host, ", remedy.Logs(), " shows what it last did",
+		Remedy: remedy.New(s.explainTimeout(ctx, err), remedy.Then, "On the member's host, ", remedy.Logs(), " shows what it last did",
 			remedy.Then, "To examine the rest of the cluster, run ", remedy.Command("kvctl doctor"), " on another member's host"),
 	}}, nil
 }

@@ -124,16 +124,19 @@ func (s *session) survey(ctx context.Context, client *doctor.Client) (*doctor.Cl
 		return nil, cli.Failf(cli.ExitInterrupted, "interrupted")
 	case errors.As(err, &dialErr):
 		return nil, s.explainLogin(ctx, dialErr)
-	case errors.Is(err, context.DeadlineExceeded) && len(s.connectionRemedy(err)) == 0:
-		return nil, s.clusterError(cli.ExitError, fmt.Errorf("%w: %s", err, s.say(s.explainSilence(ctx))))
+	case errors.Is(err, context.DeadlineExceeded) && (!s.terminal || len(s.connectionRemedy(err)) == 0): // Otherwise, a hint has the cause.
+		return nil, s.clusterError(cli.ExitError, fmt.Errorf("%w: %s", err, s.say(s.explainTimeout(ctx, err))))
 	case err != nil:
 		return nil, s.clusterError(cli.ExitError, err)
 	}
 	return v, nil
 }
 
-// explainSilence returns the likely causes of a timeout for which the client library has logged no known error.
-func (s *session) explainSilence(ctx context.Context) remedy.Remedy {
+// explainTimeout returns the likely causes of a survey's timeout.
+func (s *session) explainTimeout(ctx context.Context, err error) remedy.Remedy {
+	if advice := s.connectionRemedy(err); len(advice) > 0 {
+		return advice
+	}
 	_, isSocket := s.GivenSocket()
 	mayListen := s.AnyMayListen(ctx)
 	switch {

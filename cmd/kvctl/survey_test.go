@@ -115,6 +115,17 @@ func TestDoctorReportsAMemberThatIsDownAsAFinding(t *testing.T) {
 	})
 }
 
+func TestStatusNamesTheCauseOfATimeoutWithoutATerminal(t *testing.T) {
+	t.Parallel()
+	testkit.Retry(t, "the connection is refused before the timeout", func(context.Context) error {
+		r := runWith(nil, "", []string{"status", "--endpoints=127.0.0.1:1", "--command-timeout=300ms"})
+		if !strings.Contains(r.errs, "nothing is listening at 127.0.0.1:1") {
+			return fmt.Errorf("%+v", r)
+		}
+		return nil
+	})
+}
+
 // Members that had not responded yet would be reported as down.
 func TestInterruptedSurveyPrintsNothing(t *testing.T) {
 	self := testkit.Value(os.Executable())(t)
