@@ -3,6 +3,7 @@ package apierror
 
 import (
 	"slices"
+	"strings"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
@@ -25,7 +26,9 @@ func RoleLimit(kind usage.Kind, message string) *status.Status {
 
 // IsRateLimit reports whether a request has exceeded a role's limit on writes per second, and so can succeed later.
 func IsRateLimit(err error) bool {
-	return slices.ContainsFunc(status.Convert(err).Details(), func(detail any) bool {
+	s := status.Convert(err)
+	isFromPreviousRelease := strings.HasPrefix(s.Message(), "etcdserver: the limit writes-per-second=") // 1.15.0 sends no detail.
+	return isFromPreviousRelease || slices.ContainsFunc(s.Details(), func(detail any) bool {
 		failure, _ := detail.(*errdetails.QuotaFailure)
 		violations := failure.GetViolations()
 		return len(violations) == 1 && usage.Kind(violations[0].GetQuotaId()) == usage.Writes

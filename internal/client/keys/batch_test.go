@@ -6,6 +6,8 @@ import (
 	"testing"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"kvd/internal/api/apierror"
 	"kvd/internal/limit/usage"
@@ -28,10 +30,11 @@ func TestBatcherWritesInOrderWithFewRejections(t *testing.T) {
 		reject      func([]int) error
 		maxRequests int
 	}{
-		"no limit":   {over(100, errors.New("beyond the initial limit")), 10},
-		"operations": {over(30, rpctypes.ErrTooManyOps), 42},
-		"bytes":      {over(30, rpctypes.ErrRequestTooLarge), 42},
-		"rate":       {over(30, apierror.RoleLimit(usage.Writes, "any text").Err()), 42},
+		"no limit":       {over(100, errors.New("beyond the initial limit")), 10},
+		"operations":     {over(30, rpctypes.ErrTooManyOps), 42},
+		"bytes":          {over(30, rpctypes.ErrRequestTooLarge), 42},
+		"rate":           {over(30, apierror.RoleLimit(usage.Writes, "any text").Err()), 42},
+		"rate of 1.15.0": {over(30, status.Error(codes.ResourceExhausted, `etcdserver: the limit writes-per-second=20 of role "r" is reached`)), 42},
 		"one key": {func(part []int) error { // Later transactions keep their size.
 			if len(part) > 1 && slices.Contains(part, 7) {
 				return ErrSplit
