@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"fmt"
-	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -121,7 +120,7 @@ func (s *session) reportWaiting(c *clientv3.Client) {
 	if why == nil {
 		return
 	}
-	s.warnf("Waiting for %s (%v)\n", strings.Join(s.Spec.Endpoints, ", "), why)
+	s.warnf("Waiting for %s (%v)\n", s.endpointList(), why)
 	s.printHint(s.hint(why))
 }
 

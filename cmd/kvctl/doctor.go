@@ -78,7 +78,7 @@ func (s *session) examine(ctx context.Context, client *doctor.Client) ([]doctor.
 		return nil, err
 	}
 	return []doctor.Finding{{
-		Severity: doctor.Problem, Check: "endpoints", Found: "cannot query a member at " + strings.Join(s.Spec.Endpoints, ", "),
+		Severity: doctor.Problem, Check: "endpoints", Found: "cannot query a member at " + s.endpointList(),
 		Remedy: remedy.New(s.explainTimeout(ctx, err), remedy.Then, "On the member's host, ", remedy.Logs(), " shows what it last did",
 			remedy.Then, "To examine the rest of the cluster, run ", remedy.Command("kvctl doctor"), " on another member's host"),
 	}}, nil

@@ -140,7 +140,7 @@ func (s *session) hintForTimeout(err error, flag string, limit time.Duration) st
 	advice := s.connectionRemedy(err)
 	if len(advice) == 0 && errors.Is(err, context.DeadlineExceeded) {
 		return fmt.Sprintf("no response from %s within %v; run %s to find the cause, or increase --%s",
-			strings.Join(s.Spec.Endpoints, ", "), limit, s.kvctl("doctor"), flag)
+			s.endpointList(), limit, s.kvctl("doctor"), flag)
 	}
 	return s.say(advice)
 }
@@ -151,7 +151,7 @@ func (s *session) connectionRemedy(err error) remedy.Remedy {
 	if _, ok := errors.AsType[*net.OpError](err); ok { // kvctl dialed this connection without the client library
 		cause = err.Error()
 	}
-	where := strings.Join(s.Spec.Endpoints, ", ")
+	where := s.endpointList()
 	issue := remedy.Command("kvctl client-certificate")
 	switch {
 	case s.hasExpiredCertificate && (cause != "" || errors.Is(err, context.DeadlineExceeded)):
@@ -237,6 +237,9 @@ func givenFlags(fs *pflag.FlagSet, names ...string) (words []string) {
 	}
 	return words
 }
+
+// endpointList names the endpoints in a message.
+func (s *session) endpointList() string { return withoutUserinfo(strings.Join(s.Spec.Endpoints, ", ")) }
 
 // withoutUserinfo removes the names and passwords from a list of URLs. The client ignores them.
 func withoutUserinfo(urls string) string {

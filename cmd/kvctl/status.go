@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -103,7 +102,7 @@ func drawStatus(ctx context.Context, s *session, onScreen bool) error {
 	}
 	out := &outputBuffer{hex: s.globals.hex, width: terminal.Width(s.out)}
 	if err != nil {
-		out.linef("%s  no response from %s\n\n%v", time.Now().Format(time.TimeOnly), strings.Join(s.Spec.Endpoints, ", "), err)
+		out.linef("%s  no response from %s\n\n%v", time.Now().Format(time.TimeOnly), s.endpointList(), err)
 		if hint := s.hint(err); hint != "" {
 			out.linef("Hint: %s", hint)
 		}

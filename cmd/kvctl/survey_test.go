@@ -118,8 +118,8 @@ func TestDoctorReportsAMemberThatIsDownAsAFinding(t *testing.T) {
 func TestStatusNamesTheCauseOfATimeoutWithoutATerminal(t *testing.T) {
 	t.Parallel()
 	testkit.Retry(t, "the connection is refused before the timeout", func(context.Context) error {
-		r := runWith(nil, "", []string{"status", "--endpoints=127.0.0.1:1", "--command-timeout=300ms"})
-		if !strings.Contains(r.errs, "nothing is listening at 127.0.0.1:1") {
+		r := runWith(nil, "", []string{"status", "--endpoints=http://ann:secret@127.0.0.1:1", "--command-timeout=300ms"})
+		if !strings.Contains(r.errs, "nothing is listening at http://127.0.0.1:1") {
 			return fmt.Errorf("%+v", r)
 		}
 		return nil
