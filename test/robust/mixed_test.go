@@ -168,6 +168,21 @@ func TestMixedClusterSendsSnapshotsBothWays(t *testing.T) {
 	}
 }
 
+func TestOnlyKvdsLearnerNoticesThatTheLeaderIsGone(t *testing.T) {
+	t.Parallel()
+	const theirs, ours = 1, 2
+	c := oracle.StartCluster(t, binariesOf(t, "e"), oracle.ClusterOptions{Size: 1, Args: []string{"--max-learners=2"}})
+	c.AddMember(binaryOf(t, 'e'), oracle.Options{Learner: true})
+	c.AddMember(binaryOf(t, 'k'), oracle.Options{Learner: true, Args: []string{stableLeader}}) // etcd's timeout ends first.
+	hasLeader := func(i int) bool { return testkit.Value(c.Status(t.Context(), i))(t).Leader != 0 }
+	testkit.Eventually(t, "both learners have a leader", func() bool { return hasLeader(theirs) && hasLeader(ours) })
+	c.Kill(0)
+	testkit.Eventually(t, "kvd's learner has no leader", func() bool { return !hasLeader(ours) })
+	if !hasLeader(theirs) {
+		t.Error("etcd's learner has no leader either; update test/compat/DIFFERENCES.md")
+	}
+}
+
 // A learner of either kind joins and is promoted, by a leader of either kind.
 func TestMixedClusterPromotesLearnersBothWays(t *testing.T) {
 	t.Parallel()
