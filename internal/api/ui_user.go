@@ -205,9 +205,7 @@ func (u UIUser) TimeToLive(ctx context.Context, id int64) (int64, error) {
 // Every client of the listener is treated as this user, so the listener must be private.
 func (u UIUser) Serve(ctx context.Context, l net.Listener) error {
 	handlers := rpc.Handlers{}
-	for _, name := range []string{
-		rpc.Range, rpc.LeaseTimeToLive, rpc.Status, rpc.MemberList, rpc.Alarm, rpc.AuthStatus, rpc.HashKV, rpc.Usage,
-	} {
+	for _, name := range []string{rpc.Range, rpc.LeaseTimeToLive, rpc.Status, rpc.MemberList, rpc.Alarm, rpc.AuthStatus, rpc.HashKV} {
 		handlers[name] = u.s.dispatcher.handlers[name]
 	}
 	server := rpc.NewServer(rpc.Options{Handlers: handlers, User: func(net.Conn) string { return u.name }, Grace: u.s.o.Grace})

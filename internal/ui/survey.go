@@ -140,8 +140,7 @@ func (s *Server) doctorClient(ctx context.Context, v api.UIUser, token string) (
 		Dial:      r.dial, CheckReachable: r.reach, Get: r.get,
 		TLS: func(_ string, peer bool) *tls.Config { return r.tls(peer) },
 	}
-	if v.Admin() { // Administrators may request any member's usage and hash.
-		c.Usage = apiclient.FetchUsage
+	if v.Admin() { // administrators may request any member's hash
 		c.SendToPeer = func(_ string, request *http.Request) (*http.Response, error) { return r.send(request, true) }
 	}
 	members := s.d.View().Members

@@ -31,17 +31,6 @@ func (b *tab) says(m *member, beginning string, flags ...string) {
 	})
 }
 
-func TestUINamesARoleAtItsLimit(t *testing.T) {
-	t.Parallel()
-	b := newTab(t)
-	m := start(t)
-	m.kvctl("put /app/only v")
-	m.enableUsers()
-	m.kvctl("--user=root:rootsecret role limit app keys=1 --prefix /app/")
-	b.open(m.link())
-	b.sees("#findings", "app has used 1 of its limit keys=1")
-}
-
 func TestUIFollowsAClusterThatLosesQuorum(t *testing.T) {
 	t.Parallel()
 	b := newTab(t)
