@@ -13,7 +13,7 @@ type generator struct {
 	Setup   Setup
 	steps   []*Step
 	recipes []recipe      // those that this plan draws from
-	begin   time.Duration // of the random steps
+	warmUp  time.Duration // precedes the first step
 }
 
 // Generate returns the plan for a seed.
@@ -51,7 +51,7 @@ func Generate(seed uint64) Plan {
 }
 
 func (g *generator) addRandomSteps(count int) {
-	at := g.begin + g.duration(time.Second, 20*time.Second)
+	at := g.warmUp + g.duration(time.Second, 20*time.Second)
 	for range count {
 		g.addWithConsequence(pick(g, g.recipes...), at)
 		at += g.duration(100*time.Millisecond, 30*time.Second)
@@ -225,7 +225,7 @@ func (g *generator) addLatentFault() {
 	if g.Setup.HostNames {
 		noConnections = DNSOutage
 	}
-	at := g.begin + g.duration(4*time.Second, 20*time.Second)
+	at := g.warmUp + g.duration(4*time.Second, 20*time.Second)
 	g.add(on(pick(g, noConnections, BusyCPU, RandomDelays), All), at).Duration = 50 * time.Second
 	interruption := g.add(on(pick(g, Isolate, Pause), Leader, Majority, All), at+g.duration(time.Second, 5*time.Second))
 	interruption.Duration = g.duration(2*time.Second, 12*time.Second)
@@ -238,12 +238,12 @@ func (g *generator) focusOnAction(r recipe) {
 	g.chooseWorkload(50)
 	g.recipes = append(g.recipes, r, r)
 	if r.action == Restore { // The backup must first receive some writes.
-		g.begin = 10 * time.Second
+		g.warmUp = 10 * time.Second
 	}
 	if r.action == Recover || r.action == Restore || r.action == RecoverTooLate { // A cluster that works rejects them.
-		g.add(on(Disaster, Majority), g.begin)
+		g.add(on(Disaster, Majority), g.warmUp)
 	}
-	g.addWithConsequence(r, g.begin+g.duration(time.Second, 10*time.Second))
+	g.addWithConsequence(r, g.warmUp+g.duration(time.Second, 10*time.Second))
 }
 
 // focusOnEvent provokes an event a few times, and lets a fault wait for each.
