@@ -428,7 +428,7 @@ func TestCoreWithLearnerIsNotSingleMember(t *testing.T) {
 	}
 }
 
-// Otherwise it would believe that its cluster has quorum, and dispute its removal by a recovery.
+// Otherwise it would record that its cluster has quorum, and dispute its removal by a recovery.
 func TestLearnerForgetsASilentLeader(t *testing.T) {
 	b := newCoreCluster(t, 1, 2, 3)
 	for _, c := range b.cores {
