@@ -12,6 +12,7 @@ import (
 	"errors"
 	"net"
 	"net/netip"
+	"os"
 	"strings"
 	"syscall"
 )
@@ -75,7 +76,8 @@ func Listen(ctx context.Context, config *net.ListenConfig, network, address stri
 	return nil, first
 }
 
-// Dial is like dialer.DialContext. For localhost it tries both loopback addresses.
+// Dial is like dialer.DialContext. For localhost it tries both loopback addresses. A connection
+// attempt that times out always matches context.DeadlineExceeded.
 func Dial(ctx context.Context, dialer *net.Dialer, network, address string) (net.Conn, error) {
 	var first error
 	for _, candidate := range candidates(network, address) {
@@ -83,12 +85,22 @@ func Dial(ctx context.Context, dialer *net.Dialer, network, address string) (net
 		if err == nil {
 			return conn, nil
 		}
+		if op, ok := errors.AsType[*net.OpError](err); ok && errors.Is(op.Err, os.ErrDeadlineExceeded) {
+			op.Err = socketTimeoutError{op.Err}
+		}
 		if first == nil {
 			first = err
 		}
 	}
 	return nil, first
 }
+
+// socketTimeoutError is os.ErrDeadlineExceeded, but also matches context.DeadlineExceeded. The net
+// package copies a context's deadline to the socket, and reports whichever of the two expires first.
+type socketTimeoutError struct{ error }
+
+func (socketTimeoutError) Timeout() bool     { return true }
+func (e socketTimeoutError) Unwrap() []error { return []error{e.error, context.DeadlineExceeded} }
 
 // DialTLS is like Dial, but uses TLS. The certificate must match the host as written in address.
 func DialTLS(ctx context.Context, config *tls.Config, network, address string) (net.Conn, error) {

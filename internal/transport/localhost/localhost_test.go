@@ -6,7 +6,9 @@ import (
 	"net"
 	"net/netip"
 	"slices"
+	"syscall"
 	"testing"
+	"time"
 
 	"kvd/internal/testkit"
 )
@@ -73,4 +75,30 @@ func TestDialTriesBothLoopbackAddresses(t *testing.T) {
 	_, port, _ := net.SplitHostPort(l.Addr().String())
 	conn := testkit.Value(Dial(t.Context(), new(net.Dialer), "tcp", "localhost:"+port))(t)
 	conn.Close()
+}
+
+// lateContext has a deadline, but its timer never fires, so the socket's deadline expires first.
+type lateContext struct {
+	context.Context
+	deadline time.Time
+}
+
+func (c lateContext) Deadline() (time.Time, bool) { return c.deadline, true }
+
+func TestDialTimeoutMatchesTheContextsErrorIfTheSocketExpiresFirst(t *testing.T) {
+	listener := testkit.Value(net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)}))(t)
+	defer listener.Close()
+	testkit.Must(t, testkit.Value(listener.SyscallConn())(t).Control(func(fd uintptr) { testkit.Must(t, syscall.Listen(int(fd), 0)) }))
+	for range 10 { // The kernel ignores connection attempts once the listener's queue is full.
+		conn, err := Dial(lateContext{t.Context(), time.Now().Add(50 * time.Millisecond)}, new(net.Dialer), "tcp", listener.Addr().String())
+		if err == nil {
+			t.Cleanup(func() { conn.Close() })
+			continue
+		}
+		if op, ok := errors.AsType[*net.OpError](err); !ok || !op.Timeout() || !errors.Is(err, context.DeadlineExceeded) {
+			t.Errorf("%v is not both a network timeout and context.DeadlineExceeded", err)
+		}
+		return
+	}
+	t.Fatal("no connection attempt timed out")
 }
