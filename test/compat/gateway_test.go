@@ -39,6 +39,7 @@ func b64(s string) string { return base64.StdEncoding.EncodeToString([]byte(s)) 
 
 // gatewayRequests are sent in this order; every path is there at least once.
 func gatewayRequests() []gatewayRequest {
+	const form = "application/x-www-form-urlencoded"
 	foo := fmt.Sprintf(`"key":%q`, b64("foo"))
 	return []gatewayRequest{
 		{path: "/v3/kv/put", body: `{` + foo + `,"value":"YmFy"}`},
@@ -81,8 +82,10 @@ func gatewayRequests() []gatewayRequest {
 		{path: "/v3/kv/range", body: `{` + foo + `}`, header: []string{"Grpc-Metadata-x-bin", "@"}},
 		{path: "/v3/kv/range", body: `{` + foo + `}`, header: []string{"Grpc-Metadata-client-api-version", "\u00e4"}},
 		{path: "/v3/kv/range", body: `{` + foo + `}`, header: []string{"Content-Type", "text/plain"}},
-		{path: "/v3/kv/range", body: `{` + foo + `}`, header: []string{"Content-Type", "application/x-www-form-urlencoded"}},
+		{path: "/v3/kv/range", body: `{` + foo + `}`, header: []string{"Content-Type", form}},
 		{path: "/v3/kv/range", body: `{` + foo + `}`, header: []string{"X-HTTP-Method-Override", "GET"}},
+		{path: "/v3/kv/range", body: `{` + foo + `}`, header: []string{"X-HTTP-Method-Override", "GET", "Content-Type", form}},
+		{path: "/v3/kv/range", body: `{` + foo + `}`, header: []string{"X-HTTP-Method-Override", "POST", "Content-Type", form + "; charset=UTF-8"}},
 		{path: "/v3/kv/range", body: `{` + foo + `}`, header: []string{"TE", "trailers"}},
 		{path: "/v3/kv/range", body: `{` + foo + `}`, header: []string{"Origin", "http://page.example"}},
 		{path: "/v3/kv/range?key=Zm9v", body: `{}`},
