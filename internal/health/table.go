@@ -287,7 +287,8 @@ func warnings(a Args) Rows {
 		Remedy: remedy.New("the member continues automatically once the condition is met"),
 	}, {
 		Code: HealingBlocked, Origin: FromNotice, Severity: Critical, Check: "self-healing",
-		Remedy: remedy.New("follow the advice in the member's report; ", remedy.Logs(), " on its host has details"),
+		Remedy: remedy.New("follow the advice in the member's report, whose commands are for a member's host; ",
+			remedy.Logs(), " on its host has details"),
 		Alert: Alert{
 			Name: "KvdSelfHealingBlocked", For: "5m", Severity: "warning", Expr: `kvd_self_healing{job=~"kvd.*", state="blocked"} == 1`,
 			Summary: "Self-healing ({{ $labels.mechanism }}) is blocked on {{ $labels.instance }} and needs an operator.",

@@ -539,5 +539,5 @@ groups:
           severity: warning
         annotations:
           summary: 'Self-healing ({{ $labels.mechanism }}) is blocked on {{ $labels.instance }} and needs an operator.'
-          description: '`kvctl doctor` has details. Follow the advice in the member''s report; `journalctl -u kvd` on its host has details.'
+          description: '`kvctl doctor` has details. Follow the advice in the member''s report, whose commands are for a member''s host; `journalctl -u kvd` on its host has details.'
       # End of the generated section.
