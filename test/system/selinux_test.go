@@ -34,12 +34,12 @@ func newGuest(t *testing.T) *host {
 		return exec.CommandContext(ctx, "sh", "-c", overSerialPort, port, script)
 	}
 
-	// Debian's cloud kernel needs no initial RAM disk for NVMe.
+	// NVMe would need no initial RAM disk, but QEMU 7.2's controller can stop completing requests.
 	qemu := exec.Command("qemu-system-x86_64", "-nodefaults", "-display", "none", "-nic", "none", "-m", "2G", "-no-reboot",
-		"-kernel", filepath.Join(tree, "vmlinuz"),
-		"-append", "root=/dev/nvme0n1 rw console=ttyS0 mitigations=off security=selinux audit=1 systemd.unit=multi-user.target "+
+		"-kernel", filepath.Join(tree, "vmlinuz"), "-initrd", filepath.Join(tree, "initrd.img"),
+		"-append", "root=/dev/vda rw console=ttyS0 mitigations=off security=selinux audit=1 systemd.unit=multi-user.target "+
 			"systemd.wants=serial-shell.service systemd.mask=getty.target systemd.default_timeout_start_sec=600",
-		"-drive", "file="+h.dir+"/disk,format=raw,cache=unsafe,if=none,id=disk", "-device", "nvme,serial=1,drive=disk",
+		"-drive", "file="+h.dir+"/disk,format=raw,cache=unsafe,if=virtio",
 		"-serial", "stdio", "-serial", "pipe:"+port)
 	console := testkit.Value(os.Create(h.console()))(t)
 	defer console.Close()
