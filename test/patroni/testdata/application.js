@@ -7,6 +7,8 @@ const { Etcd3 } = require('etcd3');
 
 const client = new Etcd3({
   hosts: process.argv.slice(2),
+  // Node.js rejects an IP address as the TLS server name; see docs/guides/clients.md.
+  grpcOptions: { 'grpc.ssl_target_name_override': 'localhost' },
   credentials: {
     rootCertificate: fs.readFileSync('ca.crt'),
     certChain: fs.readFileSync('node.crt'),
