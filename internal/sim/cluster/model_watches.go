@@ -293,8 +293,9 @@ func (m *modelClient) checkEvents(s *modelStream, w *modelWatcher, r *pb.WatchRe
 		if !w.request.PrevKv || mayBeCompacted && actual.PrevKv == nil {
 			previous = nil
 		}
-		// etcd has stopped tracking the options of a watcher whose cancellation is under way.
-		hasPrevious := proto.Equal(actual.PrevKv, previous) || w.isCanceling && actual.PrevKv == nil
+		// etcd records a watcher's options only after it has started the watcher, and forgets them when its cancellation begins.
+		mayLackOptions := s.host.runsEtcd() && w.delivered == 0 || w.isCanceling
+		hasPrevious := proto.Equal(actual.PrevKv, previous) || mayLackOptions && actual.PrevKv == nil
 		return actual.Type == event.Type && proto.Equal(actual.Kv, event.Kv) && hasPrevious
 	}
 	if !slices.EqualFunc(r.Events, expected, matches) {
