@@ -18,6 +18,7 @@ import (
 	"golang.org/x/sys/unix"
 	"google.golang.org/protobuf/proto"
 
+	"kvd/internal/bootstrap"
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
@@ -141,7 +142,8 @@ func TestRestoreOfAMillionKeysFitsIn512MiB(t *testing.T) {
 	if _, err := fmt.Sscanf(status.out, "%x, %d, %d,", &s.Hash, &s.Revision, &s.TotalKey); err != nil {
 		t.Fatalf("%v\n%s%s", err, status.out, status.errs)
 	}
-	if s.Revision != keys+1+1_000_000_000 || s.TotalKey != keys+1 {
-		t.Errorf("restored: %+v", s)
+	earliest, latest := bootstrap.NextRevision(keys+1, began), bootstrap.NextRevision(keys+1, time.Now())
+	if s.Revision < earliest || s.Revision > latest || s.TotalKey != keys+1 {
+		t.Errorf("restored %+v; want %d keys, and a revision between %d and %d", s, keys+1, earliest, latest)
 	}
 }

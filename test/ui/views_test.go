@@ -121,7 +121,9 @@ func TestEveryViewWorksOnARestoredStore(t *testing.T) {
 	m.Member = oracle.Start(t, oracle.Kvd(t), oracle.Options{DataDir: data, PeerURL: peer, Args: m.args(allowEdit)})
 	b.visitEveryView(m, holder, func(string) {})
 
-	const typeable = "revision 10000000" // the restore has added a billion, which is shown without separators
+	// The restored revision has 13 digits. It is shown without separators, so that it can be typed into a command.
+	status := testkit.Value(pb.NewMaintenanceClient(m.Dial()).Status(t.Context(), &pb.StatusRequest{}))(t)
+	typeable := fmt.Sprintf("revision %d", status.Header.Revision)
 	b.press("Cluster")
 	b.sees(".title", typeable)
 	if printed := m.kvctl("status"); !strings.Contains(printed, typeable) {
