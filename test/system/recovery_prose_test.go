@@ -63,7 +63,7 @@ func TestASingleMemberRecoversAsDocumented(t *testing.T) {
 			echo 'wal-dir = "/var/lib/kvd/wal"' >>/etc/kvd/kvd.toml && systemctl start kvd`)
 		h.run("kvctl snapshot save saved.db && kvctl del greeting && systemctl stop kvd && rm -r /var/lib/kvd/member")
 		h.run("kvd snapshot restore saved.db --data-dir=new && chown -R kvd: new && mv new/member /var/lib/kvd/")
-		h.startAndSee("and the WAL in /var/lib/kvd/wal have diverged")
+		h.startAndSee("belongs to a cluster without this member", "whose WAL is in /var/lib/kvd/wal")
 		h.runOnTerminal("kvd cluster recover --from saved.db")
 	})
 	repair("the certificates are lost", func() {
