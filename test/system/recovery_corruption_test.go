@@ -103,31 +103,31 @@ func (s *site) corruptionAlarms() {
 	}))
 }
 
-// These commands restore each member separately, so a test can skip a host.
-const (
-	prepareRestore = `
+const prepareRestore = `
 each# systemctl stop kvd.socket kvd-peer.socket kvd
-each# mv /var/lib/kvd/member /var/lib/kvd/member.bad-$(date +%s)
-each# install -d -o kvd -g kvd /mnt/backup/kvd-2
-each# sed -i 's#/mnt/backup/kvd#&-2#' /etc/kvd/kvd.toml /etc/systemd/system/kvd.service.d/*.conf
-each# systemctl daemon-reload`
-	restoreEachMember = `
-each# kvd restore file:///mnt/backup/kvd --data-dir=/var/lib/kvd --name=$(hostname) --initial-advertise-peer-urls=http://$(hostname -I | cut -d' ' -f1):2380 ` +
+each# mv /var/lib/kvd/member /var/lib/kvd/member.bad-$(date +%s)`
+
+// restoreEachMember returns commands that restore each member separately, so a test can skip a host. They name the
+// revision, because the members that were restored first continue the backup.
+func restoreEachMember(revision string) []string {
+	return lines(`
+each# kvd restore file:///mnt/backup/kvd --revision=` + revision + ` --data-dir=/var/lib/kvd --name=$(hostname) ` +
+		`--initial-advertise-peer-urls=http://$(hostname -I | cut -d' ' -f1):2380 ` +
 		`--initial-cluster=host1=http://10.0.0.1:2380,host2=http://10.0.0.2:2380,host3=http://10.0.0.3:2380
-each# systemctl start --no-block kvd`
-)
+each# systemctl start --no-block kvd`)
+}
 
 // divergedMembers causes the messages in the table of "Diverged member", and applies the remedies. The first row
 // applies only to a single member.
 func (s *site) divergedMembers() {
 	one, two, three := s.hosts[0], s.hosts[1], s.hosts[2]
 	s.repair("a restore has skipped a host", func() {
-		s.waitBackup()
+		restore := restoreEachMember(s.waitBackup())
 		s.runLines(lines(prepareRestore), s.hosts...)
-		s.runLines(lines(restoreEachMember), one, two)
+		s.runLines(restore, one, two)
 		one.waitFor("kvctl get app/1 --command-timeout=2s", "kept")
 		three.startAndSee("with this member among its initial members")
-		s.runLines(lines(restoreEachMember), three)
+		s.runLines(restore, three)
 	})
 	s.repair("two members differ, and the running one is corrupt", s.withCanary(func() {
 		s.hosts[:2].run("systemctl stop kvd")
@@ -153,16 +153,15 @@ func (s *site) divergedMembers() {
 	}))
 	// replaceWithoutHost1 restores the other hosts, and restarts host1 with its old data.
 	replaceWithoutHost1 := func() {
-		s.waitBackup()
+		restore := restoreEachMember(s.waitBackup())
 		s.hosts[1:].run("systemctl stop kvd; rm -r /var/lib/kvd/member")
-		s.runLines(lines(restoreEachMember), two, three)
+		s.runLines(restore, two, three)
 		two.waitFor("kvctl get app/1 --command-timeout=2s", "kept")
 		one.waitFor("journalctl -u kvd", "members have different clusters or diverged data")
 		one.run("systemctl stop kvd")
 		one.startAndSee("this member's cluster has been replaced by another cluster")
 	}
 	s.repair("the others were restored, and are correct", func() {
-		s.runLines(lines(prepareRestore)[2:], s.hosts...) // The restored cluster gets a new backup target.
 		replaceWithoutHost1()
 		s.rejoin(one, two)
 	})
@@ -193,12 +192,12 @@ func (s *site) divergedMembers() {
 // skipStartedHost restores two hosts while the third already runs without data, and follows "Diverged member".
 func (s *site) skipStartedHost() {
 	three := s.hosts[2]
-	s.waitBackup()
+	restore := restoreEachMember(s.waitBackup())
 	s.runLines(lines(prepareRestore), s.hosts...)
 	three.run("systemctl start --no-block kvd")
 	three.waitFor("ls /var/lib/kvd/member", "wal")
-	s.runLines(lines(restoreEachMember), s.hosts[:2]...)
+	s.runLines(restore, s.hosts[:2]...)
 	three.waitFor("journalctl -u kvd", "the cluster was restored from a snapshot, but this member was not")
 	three.run("systemctl stop kvd && mv /var/lib/kvd/member skipped")
-	s.runLines(lines(restoreEachMember), three)
+	s.runLines(restore, three)
 }

@@ -82,9 +82,9 @@ func proseWithBuiltInCA(s *site) {
 	s.repair("a rotation ends the trust in lost CA keys", s.replaceAuthority)
 	s.repair("a host is replaced under another name", s.replaceUnderAnotherName)
 	s.repair("voters and the spare return to their roles", s.spareStaysSpare)
-	s.repair("keys are copied from the other side of a split", s.mirrorSplit) // Afterward, a restore may ask which generation to use.
 	s.repair("only a db file is intact", s.restoreDatabaseFile)
 	s.repair("all hosts have lost their certificates", s.loseAllCertificates)
+	s.repair("keys are copied from the other side of a split", s.mirrorSplit)
 	s.repair("a client certificate has expired", s.expireClientCertificate) // Its client stays connected.
 }
 
@@ -94,9 +94,9 @@ func proseWithStaticConfig(s *site) {
 	s.repair("the survivor runs etcd", s.forceNewEtcdCluster)
 	s.divergedMembers()
 	s.repair("self-signed certificates have expired", s.expireFixtures)
-	s.repair("keys are copied from the other side of a split", s.mirrorSplit)
 	s.repair("only a db file is intact", s.restoreDatabaseFile)
 	s.repair("a restore has skipped a host that started first", s.skipStartedHost)
+	s.repair("keys are copied from the other side of a split", s.mirrorSplit)
 	s.repair("a host is replaced under another name", s.replaceUnderAnotherName)
 }
 
@@ -122,7 +122,6 @@ func (s *site) bootstrap() {
 func (s *site) repair(failure string, do func()) {
 	s.hosts.step(failure, func() {
 		s.hosts.run("journalctl --rotate && journalctl --vacuum-time=1us") // The step must see only its own messages.
-		s.wasSplit = false
 		do()
 		s.checkRecovered()
 	})
@@ -190,6 +189,7 @@ func (s *site) forceNewEtcdCluster() {
 }
 
 // mirrorSplit follows "Split brain", and keeps a write that only the abandoned side has.
+// Afterward, a restore asks which generation to use, so the steps that read the backup must come first.
 func (s *site) mirrorSplit() {
 	one, three := s.hosts[0], s.hosts[2]
 	destination := "http://10.0.0.1:2379"

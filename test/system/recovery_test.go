@@ -208,7 +208,7 @@ type site struct {
 
 	shared   string // the directory that the hosts see as /mnt/backup
 	token    string // the latest join token
-	wasSplit bool   // two clusters have shared the backup during the current step
+	wasSplit bool   // two clusters have shared the backup
 }
 
 func newSite(t *testing.T, book *runbook, kind clusterKind, sockets bool) *site {
@@ -279,12 +279,13 @@ func (s *site) loseAll() {
 	s.checkServing()
 }
 
-// waitBackup waits until the backup has the present revision.
-func (s *site) waitBackup() {
+// waitBackup waits until the backup has the present revision, and returns it.
+func (s *site) waitBackup() (revision string) {
 	s.hosts[0].t.Helper()
 	one := s.hosts[0]
-	revision := one.run(`kvctl get app/ -w fields | sed -n 's/^"Revision" : //p'`)
+	revision = one.run(`kvctl get app/ -w fields | sed -n 's/^"Revision" : //p'`)
 	one.waitFor("kvd restore file:///mnt/backup/kvd --preview", "revision:  "+revision+"\n")
+	return revision
 }
 
 func (s *site) deleteAndRestoreKeys() {
