@@ -1,6 +1,9 @@
 package system
 
-import "fmt"
+import (
+	"fmt"
+	"strings"
+)
 
 const (
 	databaseFile = "/var/lib/kvd/member/snap/db"
@@ -52,7 +55,9 @@ func (s *site) canary() string { return fmt.Sprintf("intact-%d-value", s.writes)
 func (s *site) withCanary(do func()) func() {
 	return func() {
 		value := s.canary()
-		s.hosts[0].run("kvctl put canary " + value)
+		// bbolt stores a small bucket inside a page that every commit copies, so the value could move while corruptValue
+		// changes it. The padding gives the keys a page of their own.
+		s.hosts[0].run("kvctl put canary " + value + strings.Repeat(".", 2000))
 		for _, h := range s.hosts {
 			h.waitFor("kvctl get canary", value)
 			h.run("systemctl restart kvd") // The value must be in the file, and not in memory.
