@@ -199,8 +199,11 @@ func (s *site) skipStartedHost() {
 	three := s.hosts[2]
 	restore := restoreEachMember(s.waitBackup())
 	s.runLines(lines(prepareRestore), s.hosts...)
+	// A member does not bootstrap while it can see a backup.
+	three.run("mkdir /mnt/backup/hidden && mv /mnt/backup/kvd/* /mnt/backup/hidden/")
 	three.run("systemctl start --no-block kvd")
 	three.waitFor("ls /var/lib/kvd/member", "wal")
+	three.run("mv /mnt/backup/hidden/* /mnt/backup/kvd/")
 	s.runLines(restore, s.hosts[:2]...)
 	three.waitFor("journalctl -u kvd", "the cluster was restored from a snapshot, but this member was not")
 	three.run("systemctl stop kvd && mv /var/lib/kvd/member skipped")
