@@ -22,7 +22,7 @@ func backup(t *testing.T, dir, endpoint string) (output string, err error) {
 	bin := t.TempDir()
 	self := testkit.Value(os.Executable())(t)
 	for name, text := range map[string]string{"kvctl": fmt.Sprintf("%s=1 exec %s \"$@\"", asKvctl, self), "kvd": "exit 0"} {
-		testkit.Must(t, os.WriteFile(filepath.Join(bin, name), []byte("#!/bin/sh\n"+text+"\n"), 0o755))
+		testkit.WriteProgram(t, filepath.Join(bin, name), "#!/bin/sh\n"+text+"\n")
 	}
 	limit := "1m" // The machine may be busy.
 	if endpoint == closedEndpoint {

@@ -200,7 +200,7 @@ func TestEveryCommandPrintsJSONOrAnError(t *testing.T) {
 	kvd := filepath.Join(dir, "kvd")
 	testkit.Output(t, "go", "build", "-tags=invariants", "-ldflags=-s -w", "-o", kvd, "../kvd") // with the same tags as "make test"
 	script := fmt.Sprintf("#!/bin/sh\n%s=1 exec %s \"$@\"\n", asKvctl, testkit.Value(os.Executable())(t))
-	testkit.Must(t, os.WriteFile(filepath.Join(dir, "kvctl"), []byte(script), 0o755))
+	testkit.WriteProgram(t, filepath.Join(dir, "kvctl"), script)
 	environ := []string{"PATH=" + dir + ":" + os.Getenv("PATH"), "HOME=" + dir, "KVD_CONFIG_FILE=" + dir + "/kvd.toml"}
 	createCluster(t, kvd, dir, environ)
 	jsonoutput.Run(t, jsonRows(), dir, append(environ,

@@ -16,7 +16,7 @@ import (
 func writeFakeKvd(t *testing.T, script string) string {
 	t.Helper()
 	dir := t.TempDir()
-	testkit.Must(t, os.WriteFile(filepath.Join(dir, "kvd"), []byte("#!/bin/sh\n"+script+"\n"), 0o755))
+	testkit.WriteProgram(t, filepath.Join(dir, "kvd"), "#!/bin/sh\n"+script+"\n")
 	return dir
 }
 

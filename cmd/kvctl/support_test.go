@@ -74,7 +74,7 @@ func newHost(t *testing.T) {
 END
 esac`,
 	} {
-		testkit.Must(t, os.WriteFile(filepath.Join(dir, name), []byte("#!/bin/sh\n"+script+"\n"), 0o755))
+		testkit.WriteProgram(t, filepath.Join(dir, name), "#!/bin/sh\n"+script+"\n")
 	}
 	t.Setenv("PATH", dir+":"+os.Getenv("PATH"))
 }

@@ -318,7 +318,7 @@ func TestAbandonedRecoveryIsReportedAndYieldsToARunningMember(t *testing.T) {
 	wantExit(t, one.recoverOffline(t), 0)
 	// kvd would take the variables of a long run, such as KVD_CRASH_ROUNDS, for unknown options.
 	wrapper := filepath.Join(t.TempDir(), "kvd")
-	testkit.Must(t, os.WriteFile(wrapper, fmt.Appendf(nil, "#!/bin/sh\nexec env -i %q \"$@\"\n", testkit.Value(build())(t)), 0o700))
+	testkit.WriteProgram(t, wrapper, fmt.Sprintf("#!/bin/sh\nexec env -i %q \"$@\"\n", testkit.Value(build())(t)))
 	host := &support.Options{ConfigFiles: []string{one.file}, FindKvd: func() (string, error) { return wrapper, nil }}
 	testkit.Eventually(t, "doctor names the request", func() bool {
 		return strings.Contains(fmt.Sprint(support.PendingRecoveries(t.Context(), host)), "a recovery was prepared on this host")

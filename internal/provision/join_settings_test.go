@@ -30,7 +30,7 @@ func TestBackupIsNotInheritedFromAMemberThatTellsItsSettingsLate(t *testing.T) {
 func TestInheritedCredentialMustBeInTheUnit(t *testing.T) {
 	dir := t.TempDir()
 	script := "#!/bin/sh\necho '# LoadCredential=old:/a'\necho LoadCredentialEncrypted=backup-key:/b\n"
-	testkit.Must(t, os.WriteFile(filepath.Join(dir, "systemctl"), []byte(script), 0o700))
+	testkit.WriteProgram(t, filepath.Join(dir, "systemctl"), script)
 	t.Setenv("PATH", dir)
 	j := &join{setup: setup{service: service{unit: "kvd"}}}
 	for name, exists := range map[string]bool{"backup-key": true, "backup": false, "old": false} {

@@ -83,7 +83,7 @@ func TestUnusedDataDirectoryIsGivenToTheService(t *testing.T) {
 	}
 	uid := testkit.Value(strconv.Atoi(nobody.Uid))(t)
 	bin := t.TempDir()
-	testkit.Must(t, os.WriteFile(filepath.Join(bin, "systemctl"), []byte("#!/bin/sh\necho nobody\n"), 0o700))
+	testkit.WriteProgram(t, filepath.Join(bin, "systemctl"), "#!/bin/sh\necho nobody\n")
 	t.Setenv("PATH", bin+":"+os.Getenv("PATH"))
 	for name, want := range map[string][]string{"lost+found": {"lost+found"}, "etc": {"data", "etc", "tls", "member.key"}} {
 		data := filepath.Join(t.TempDir(), "data")
@@ -106,7 +106,7 @@ func TestServiceOwnsTokensInDataDirectoryCreatedByRoot(t *testing.T) {
 	const user = 12345
 	dir := t.TempDir()
 	data := filepath.Join(dir, "data")
-	testkit.Must(t, os.WriteFile(filepath.Join(dir, "systemctl"), fmt.Appendf(nil, "#!/bin/sh\nchown -R %d:%[1]d '%s'\n", user, data), 0o755))
+	testkit.WriteProgram(t, filepath.Join(dir, "systemctl"), fmt.Sprintf("#!/bin/sh\nchown -R %d:%[1]d '%s'\n", user, data))
 	t.Setenv("PATH", dir+":"+os.Getenv("PATH"))
 	file := filepath.Join(dir, "kvd.toml")
 	testkit.Must(t, os.WriteFile(file, fmt.Appendf(nil, "data-dir = %q\nlocal-socket = %q\n", data, filepath.Join(dir, "s")), 0o600))

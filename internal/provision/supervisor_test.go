@@ -31,8 +31,8 @@ func TestOnlySystemdSupervisorRunsSystemctl(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			dir := t.TempDir()
 			log := filepath.Join(dir, "calls")
-			script := fmt.Appendf(nil, "#!/bin/sh\n[ $1 = show ] || printf '%%s; ' \"$*\" >>'%s'\n", log)
-			testkit.Must(t, os.WriteFile(filepath.Join(dir, "systemctl"), script, 0o700))
+			script := fmt.Sprintf("#!/bin/sh\n[ $1 = show ] || printf '%%s; ' \"$*\" >>'%s'\n", log)
+			testkit.WriteProgram(t, filepath.Join(dir, "systemctl"), script)
 			testkit.Must(t, os.WriteFile(log, nil, 0o600))
 			t.Setenv("PATH", dir)
 			o := &Options{NoStart: c.noStart, Environ: []string{"KVD_DATA_DIR=" + dir, "KVD_LOCAL_SOCKET=" + dir + "/s"}}

@@ -46,10 +46,6 @@ func FreePort(t testing.TB) string {
 func ReserveAddress() (string, error) {
 	ports.Lock()
 	defer ports.Unlock()
-	// A child forked by another test would inherit the probe socket and hold the port until it
-	// calls exec.
-	syscall.ForkLock.RLock()
-	defer syscall.ForkLock.RUnlock()
 	for {
 		if ports.next == ports.end {
 			if err := reserveBlock(); err != nil {
@@ -58,17 +54,23 @@ func ReserveAddress() (string, error) {
 		}
 		address := fmt.Sprintf("127.0.0.1:%d", ports.next)
 		ports.next++
-		l, err := net.Listen("tcp", address)
-		if err != nil {
-			continue
+		var free bool
+		WithoutForks(func() { free = isFree(address) })
+		if free {
+			return address, nil
 		}
-		u, err := net.ListenPacket("udp", address) // DNS servers need both TCP and UDP
-		if err != nil {
-			l.Close()
-			continue
-		}
-		return address, errors.Join(l.Close(), u.Close())
 	}
+}
+
+// isFree reports whether both TCP and UDP can use an address. DNS servers need both.
+func isFree(address string) bool {
+	l, err := net.Listen("tcp", address)
+	if err != nil {
+		return false
+	}
+	defer l.Close()
+	u, err := net.ListenPacket("udp", address)
+	return err == nil && u.Close() == nil
 }
 
 // reserveBlock locks a block of ports that no other process holds.

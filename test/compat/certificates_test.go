@@ -136,7 +136,7 @@ func TestAClientCertificateAuthenticatesItsUser(t *testing.T) {
 		t.Errorf("by the renewed one: %v %s", err, said)
 	}
 	encrypts := filepath.Join(t.TempDir(), "systemd-creds")
-	testkit.Must(t, os.WriteFile(encrypts, []byte("#!/bin/sh\necho \"$@\"\nwc -c\n"), 0o700))
+	testkit.WriteProgram(t, encrypts, "#!/bin/sh\necho \"$@\"\nwc -c\n")
 	cmd := exec.CommandContext(t.Context(), oracle.Kvctl(t).Path, "--endpoints=unix://"+h.Socket(), "client-certificate", "app", "--systemd", "--dir="+dir)
 	cmd.Env = []string{"PATH=" + filepath.Dir(encrypts) + ":" + os.Getenv("PATH")}
 	if out, err := cmd.CombinedOutput(); err != nil || !strings.Contains(string(out), "LoadCredentialEncrypted=app.key:"+dir+"/app.key.cred\n") {

@@ -53,7 +53,7 @@ func TestAMakeInstallThatFailsLeavesNoFileHalfWritten(t *testing.T) {
 	if out, err := install(t, bin, root); err == nil || !strings.Contains(out, `run "make" first`) {
 		t.Errorf("without kvctl: %v\n%s", err, out)
 	}
-	testkit.Must(t, os.WriteFile(kvctl, []byte("#!/bin/sh\nexit 1\n"), 0o755))
+	testkit.WriteProgram(t, kvctl, "#!/bin/sh\nexit 1\n")
 	if out, err := install(t, bin, root); err == nil {
 		t.Errorf("with a kvctl that fails: %s", out)
 	}

@@ -2,7 +2,6 @@ package oracle
 
 import (
 	"fmt"
-	"os"
 	"path/filepath"
 	"testing"
 
@@ -20,7 +19,7 @@ func TestOnlyEtcdsSnapshotBugRestartsAMember(t *testing.T) {
 		{"kvd", etcdSnapshotBug, 2},
 	} {
 		path := filepath.Join(t.TempDir(), "server")
-		testkit.Must(t, os.WriteFile(path, fmt.Appendf(nil, crashesOnce, c.message), 0o700))
+		testkit.WriteProgram(t, path, fmt.Sprintf(crashesOnce, c.message))
 		if exit := Launch(t, Binary{Name: c.name, Path: path}, Options{}).WaitExit(); exit.ExitCode() != c.status {
 			t.Errorf("%s after %q: %s, want status %d", c.name, c.message, exit, c.status)
 		}
@@ -31,7 +30,7 @@ func TestOnlyEtcdsSnapshotBugRestartsAMember(t *testing.T) {
 func TestServerGetsNoneOfTheAdjustmentsForTests(t *testing.T) {
 	t.Setenv("GOMAXPROCS", "7")
 	path := filepath.Join(t.TempDir(), "server")
-	testkit.Must(t, os.WriteFile(path, fmt.Appendf(nil, "#!/bin/sh\necho $GOMAXPROCS\necho '%s'\nexit 2\n", etcdSnapshotBug), 0o700))
+	testkit.WriteProgram(t, path, fmt.Sprintf("#!/bin/sh\necho $GOMAXPROCS\necho '%s'\nexit 2\n", etcdSnapshotBug))
 	s := testkit.Value(NewServer(Binary{Name: "etcd", Path: path}, Options{}, t.TempDir()))(t)
 	testkit.Must(t, s.Exec())
 	testkit.Value(s.Wait(SettleTimeout))(t)

@@ -116,7 +116,9 @@ func TestEtcdClearsCheckpointsWithItsFeatureGate(t *testing.T) {
 func clearCheckpoints(t *testing.T, m *oracle.Member) {
 	t.Helper()
 	for range 2 {
-		testkit.Must(t, new(offline.Options).ClearCheckpoints(t.Context(), bootstrap.Options{DataDir: m.DataDir}))
+		testkit.WithoutForks(func() {
+			testkit.Must(t, new(offline.Options).ClearCheckpoints(t.Context(), bootstrap.Options{DataDir: m.DataDir}))
+		})
 	}
 }
 
@@ -146,11 +148,13 @@ func TestEtcdRenewsInFullAfterACrashLeftACheckpointOnlyInTheWAL(t *testing.T) {
 		Header:          &pb.RequestHeader{ID: 7},
 		LeaseCheckpoint: &pb.LeaseCheckpointRequest{Checkpoints: []*pb.LeaseCheckpoint{{ID: int64(id), Remaining_TTL: checkpointTTL}}},
 	}))(t)
-	log := testkit.Value(wal.Open(filepath.Join(m.DataDir, "member", "wal"), wal.Options{}))(t)
-	last := testkit.Value(log.LastIndex())(t)
-	term := testkit.Value(log.Term(last))(t)
-	testkit.Must(t, log.Append(nil, []*raftpb.Entry{{Term: &term, Index: new(last + 1), Data: data}}, true))
-	testkit.Must(t, log.Close())
+	testkit.WithoutForks(func() {
+		log := testkit.Value(wal.Open(filepath.Join(m.DataDir, "member", "wal"), wal.Options{}))(t)
+		last := testkit.Value(log.LastIndex())(t)
+		term := testkit.Value(log.Term(last))(t)
+		testkit.Must(t, log.Append(nil, []*raftpb.Entry{{Term: &term, Index: new(last + 1), Data: data}}, true))
+		testkit.Must(t, log.Close())
+	})
 
 	clearCheckpoints(t, m)
 	for _, binary := range []oracle.Binary{oracle.Etcd(t), oracle.Kvd(t)} { // A later takeover must work too.

@@ -2,7 +2,6 @@ package system
 
 import (
 	"fmt"
-	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
@@ -47,7 +46,7 @@ func playbookOfManual(t *testing.T, hosts hostGroup) func(status int, args ...st
 		"inventory":   inventory,
 		"ssh":         enterHost,
 	} {
-		testkit.Must(t, os.WriteFile(filepath.Join(dir, name), []byte(text), 0o700))
+		testkit.WriteProgram(t, filepath.Join(dir, name), text)
 	}
 	return func(status int, args ...string) string {
 		t := hosts[0].t

@@ -17,7 +17,7 @@ func stubPrograms(t *testing.T, version string) string {
 	bin := t.TempDir()
 	for program, page := range map[string]string{"kvd": "kvd.8", "kvctl": "kvctl.1"} {
 		script := fmt.Sprintf("#!/bin/sh\n[ \"$1\" != gen-man ] || exec >\"$2/%s\"\necho %s\n", page, version)
-		testkit.Must(t, os.WriteFile(filepath.Join(bin, program), []byte(script), 0o755))
+		testkit.WriteProgram(t, filepath.Join(bin, program), script)
 	}
 	return bin
 }
@@ -47,7 +47,7 @@ echo $((n + 1)) >"$COUNT"
 [ $n != "$CUT" ] || kill -"$SIGNAL" $PPID
 PATH=%s exec %s "$@"
 `, os.Getenv("PATH"), name)
-		testkit.Must(t, os.WriteFile(filepath.Join(cuts, name), []byte(script), 0o755))
+		testkit.WriteProgram(t, filepath.Join(cuts, name), script)
 	}
 	// install returns how often it called the two.
 	install := func(bin, root, signal string, cut int) (calls int) {

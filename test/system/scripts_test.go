@@ -119,7 +119,7 @@ func runScript(t *testing.T, script string) string {
 	deb := testkit.Value(slim())(t)
 	scratch := t.TempDir()
 	file := filepath.Join(t.TempDir(), "script")
-	testkit.Must(t, os.WriteFile(file, []byte(library+script), 0o755))
+	testkit.WriteProgram(t, file, library+script)
 	ctx, cancel := context.WithTimeout(t.Context(), scriptTimeout)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, "unshare", "--mount", "--pid", "--fork", "--kill-child", "sh", "-c", setup)

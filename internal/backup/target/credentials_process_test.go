@@ -43,7 +43,7 @@ func writeShared(t *testing.T, variable, text string) {
 func writeScript(t *testing.T, name, body string) string {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), name)
-	testkit.Must(t, os.WriteFile(path, []byte("#!/bin/sh\n"+body+"\n"), 0o700))
+	testkit.WriteProgram(t, path, "#!/bin/sh\n"+body+"\n")
 	return path
 }
 

@@ -98,7 +98,7 @@ func TestANewClientVoidsOnlyAnApprovalFromThePrompt(t *testing.T) {
 
 func TestKeyIsKeptUnlessItIsRevoked(t *testing.T) {
 	programs := t.TempDir()
-	testkit.Must(t, os.WriteFile(programs+"/systemd-creds", []byte("#!/bin/sh\nexec cat\n"), 0o700))
+	testkit.WriteProgram(t, programs+"/systemd-creds", "#!/bin/sh\nexec cat\n")
 	t.Setenv("PATH", programs+":"+os.Getenv("PATH"))
 	s := newSigner(t)
 	c := s.client()

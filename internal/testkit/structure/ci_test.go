@@ -32,7 +32,7 @@ func enterScratchCI(t *testing.T) {
 	t.Setenv("FAILURES", "")
 	for name, text := range files {
 		testkit.Must(t, os.MkdirAll(filepath.Dir(name), 0o755))
-		testkit.Must(t, os.WriteFile(name, []byte(text), 0o755))
+		testkit.WriteProgram(t, name, text)
 	}
 }
 
