@@ -116,11 +116,11 @@ func TestOnlyChildOfMemberUsesPrivateExitCodes(t *testing.T) {
 func TestCredentialProcessFailureIsLoggedAndHangDoesNotDelayStop(t *testing.T) {
 	t.Parallel()
 	script, file := filepath.Join(t.TempDir(), "keys"), filepath.Join(t.TempDir(), "credentials")
-	testkit.Must(t, os.WriteFile(script, []byte(`#!/bin/sh
+	testkit.WriteProgram(t, script, `#!/bin/sh
 [ -e "$0.hang" ] || exit 3
 : >"$0.hanging"
 while [ -e "$0" ]; do sleep 1; done
-`), 0o700))
+`)
 	testkit.Must(t, os.WriteFile(file, []byte("[default]\ncredential_process = "+script+"\n"), 0o600))
 	args := flags(t.TempDir(), "--backup=s3://bucket/prefix?region=test&endpoint=http://"+testkit.FreeAddress(t))
 	p := launch(t, command(t, []string{"AWS_SHARED_CREDENTIALS_FILE=" + file}, args...))

@@ -44,11 +44,7 @@ func newServiceHost(t *testing.T, name string) *testHost {
 	h := newTestHost(t, name)
 	program := kvdProgram(t)
 	testkit.Must(t, os.Mkdir(filepath.Join(h.dir, "bin"), 0o700))
-	// Another process writes the script, so that no child of this process inherits the file while
-	// it is open for writing.
-	writing := exec.Command("sh", "-c", `cat >"$0" && chmod 700 "$0"`, h.systemctl())
-	writing.Stdin = strings.NewReader(fmt.Sprintf(fakeSystemctl, program))
-	testkit.Must(t, writing.Run())
+	testkit.WriteProgram(t, h.systemctl(), fmt.Sprintf(fakeSystemctl, program))
 	t.Cleanup(func() {
 		if pid, err := os.ReadFile(filepath.Join(h.dir, "pid")); err == nil {
 			if n, err := strconv.Atoi(strings.TrimSpace(string(pid))); err == nil {
