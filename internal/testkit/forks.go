@@ -12,7 +12,7 @@ import (
 func WithoutForks(f func()) {
 	// When Go first handles a process, it forks without ForkLock to see whether pidfds work.
 	if self, err := os.FindProcess(os.Getpid()); err == nil {
-		self.Release()
+		_ = self.Release()
 	}
 	syscall.ForkLock.RLock()
 	defer syscall.ForkLock.RUnlock()
