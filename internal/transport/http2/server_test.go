@@ -61,6 +61,21 @@ func TestResponsesRespectTheClientsWindows(t *testing.T) {
 	}
 }
 
+func TestResetOfAnUnopenedStreamDisturbsNoRequest(t *testing.T) {
+	_, address := serveTCP(t, echoOptions())
+	c := dial(t, address)
+	c.request(1, "/now", false)
+	c.ok(c.WriteRSTStream(5, http2.ErrCodeCancel))
+	c.request(3, "/now", false) // The reset has overtaken this request.
+	c.request(7, "/now", false)
+	for _, stream := range []uint32{1, 3, 7} {
+		c.ok(c.WriteData(stream, true, []byte("body")))
+		if got := c.response(stream); got != "body" {
+			t.Errorf("the response on stream %d is %q", stream, got)
+		}
+	}
+}
+
 // This holds even though the reading goroutine produces the response.
 func TestSlowResponseDoesNotDelayOthers(t *testing.T) {
 	release := make(chan struct{})

@@ -175,6 +175,9 @@ func weaknesses() []weakness {
 			}
 			return c.WriteRSTStream(1, http2.ErrCodeCancel)
 		}},
+		{what: "resets of streams that were never opened", do: func(c *client, i uint32) error {
+			return c.WriteRSTStream(2*i+1, http2.ErrCodeCancel)
+		}},
 	}
 }
 
