@@ -66,7 +66,7 @@ func TestResetOfAnUnopenedStreamDisturbsNoRequest(t *testing.T) {
 	c := dial(t, address)
 	c.request(1, "/now", false)
 	c.ok(c.WriteRSTStream(5, http2.ErrCodeCancel))
-	c.request(3, "/now", false) // The reset has overtaken this request.
+	c.request(3, "/now", false) // The reset of stream 5 has overtaken this request.
 	c.request(7, "/now", false)
 	for _, stream := range []uint32{1, 3, 7} {
 		c.ok(c.WriteData(stream, true, []byte("body")))
