@@ -32,6 +32,9 @@ const (
 	latencyMargin = 100 * time.Millisecond
 	// maxLatency applies whatever etcd does. Under most loads it is killed, and gives nothing to compare with.
 	maxLatency = 250 * time.Millisecond
+	// burstRuns is the number of new members on which a burst is measured. The p99 of one run is nearly its longest
+	// pause, and a longer run would only add calls after the burst has ended.
+	burstRuns = 5
 )
 
 // TestOrdinaryClientIsServedBesideNoisyNeighbors measures a new member with each neighbor, and one with all
@@ -57,15 +60,30 @@ func TestOrdinaryClientIsServedBesideNoisyNeighbors(t *testing.T) {
 					}
 				})
 			}
-			m := startConfined(t, oracle.Kvd(t), kvdData)
-			if name == fillsIndex {
-				fillIndex(t, m)
+			runs := 1
+			if *full && name == fillsSockets {
+				runs = burstRuns
 			}
-			r := measure(t, m, neighbours, length)
-			t.Logf("%s: %v", does, r)
-			r.expectServed(t)
-			if *full && r.latency() > limit {
-				t.Errorf("p99 is %v, want at most %v", r.latency(), limit)
+			var pooled result
+			for range runs {
+				t.Run("kvd", func(t *testing.T) {
+					m := startConfined(t, oracle.Kvd(t), kvdData)
+					if name == fillsIndex {
+						fillIndex(t, m)
+					}
+					r := measure(t, m, neighbours, length)
+					t.Logf("%s: %v", does, r)
+					pooled.puts = append(pooled.puts, r.puts...)
+					pooled.gets = append(pooled.gets, r.gets...)
+					r.expectServed(t)
+				})
+			}
+			if !*full || len(pooled.puts) == 0 {
+				return
+			}
+			t.Logf("p99 of the slower operation over all runs: %v", pooled.latency())
+			if pooled.latency() > limit {
+				t.Errorf("p99 is %v, want at most %v", pooled.latency(), limit)
 			}
 		})
 	}

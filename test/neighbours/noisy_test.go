@@ -28,6 +28,9 @@ type neighbour struct {
 // fillsIndex names the neighbor that affects the others, because a full database is full for all clients.
 const fillsIndex = "index"
 
+// fillsSockets names the neighbor that sends all its requests in one burst, which occupies both processors.
+const fillsSockets = "sockets"
+
 func all() []neighbour {
 	return []neighbour{
 		{"compares", "nested transactions with 3,844 compares of 50,000 keys each", 1, 4, 0, nestedCompares},
@@ -43,7 +46,7 @@ func all() []neighbour {
 		{"logins", "200 wrong passwords at once, under many names", 4, 50, 0, wrongLogin},
 		{"transactions", "transactions at each limit: operations, size, keys, levels", 4, 8, 0, largestTransactions()},
 		{"deletions", "40 watches with prev_kv of a deletion of 40 MB, again and again", 4, 10, 0, watchDeletion()},
-		{"sockets", "300 connections with wide windows ask for 6 MB each and do not read", 1, 300, 0, unreadAnswers(200, wideWindows()...)},
+		{fillsSockets, "300 connections with wide windows ask for 6 MB each and do not read", 1, 300, 0, unreadAnswers(200, wideWindows()...)},
 		{fillsIndex, "all together, when long keys have filled the index", 1, 4, 0, longKeys},
 	}
 }
