@@ -116,3 +116,9 @@ func TestStatusListsOnlyRealAlarms(t *testing.T) {
 		testkit.Contains(t, string(testkit.Value(json.Marshal(v.json(false)))(t)), want, `"verdict":"degraded"`)
 	}
 }
+
+func TestStatusNamesTheSubjectOfEachAlarm(t *testing.T) {
+	v := threeHosts()
+	v.Alarms = []*pb.AlarmMember{{Alarm: pb.AlarmType_CORRUPT}, {MemberID: v.Members[1].ID, Alarm: pb.AlarmType_CORRUPT}}
+	testkit.Contains(t, string(testkit.Value(json.Marshal(v.json(false)))(t)), `"alarms":["CORRUPT of host2","CORRUPT of the whole cluster"]`)
+}

@@ -122,7 +122,7 @@ func widest(text string) (columns int) {
 func (v clusterView) alarmWords() []string {
 	words := []string{}
 	for _, alarm := range v.Alarms {
-		words = append(words, fmt.Sprintf("%s of %s", alarm.GetAlarm(), v.NameOf(alarm.GetMemberID())))
+		words = append(words, fmt.Sprintf("%s of %s", alarm.GetAlarm(), v.SubjectOf(alarm)))
 	}
 	slices.Sort(words)
 	return words

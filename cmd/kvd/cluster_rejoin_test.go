@@ -186,9 +186,19 @@ func TestOneCommandReplacesAMember(t *testing.T) {
 	wantExit(t, successor.operatorCommand(t, "join", one.token(t), "--yes"), 1, "a member named three already exists")
 	wantExit(t, command(t, nil, "member", "rejoin", "--yes", "--config-file="+three.file), 1, "stop it first")
 
+	// An alarm for the whole cluster does not show which member is corrupt.
+	setAlarm := func(action pb.AlarmRequest_AlarmAction, id uint64) {
+		t.Helper()
+		alarm := &pb.AlarmRequest{Action: action, MemberID: id, Alarm: pb.AlarmType_CORRUPT}
+		testkit.Value(pb.NewMaintenanceClient(one.client(t).ActiveConnection()).Alarm(boundedContext(t), alarm))(t)
+	}
+	setAlarm(pb.AlarmRequest_ACTIVATE, 0)
+	wantExit(t, three.operatorCommand(t, "join", one.token(t)), 1,
+		"may give up the only correct copy", "because the whole cluster has a CORRUPT alarm", "canceled; nothing was changed")
+	setAlarm(pb.AlarmRequest_DEACTIVATE, 0)
+
 	// A member with a CORRUPT alarm is still running.
-	alarm := &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: id, Alarm: pb.AlarmType_CORRUPT}
-	testkit.Value(pb.NewMaintenanceClient(one.client(t).ActiveConnection()).Alarm(boundedContext(t), alarm))(t)
+	setAlarm(pb.AlarmRequest_ACTIVATE, id)
 	token = one.token(t)
 	wantExit(t, three.operatorCommand(t, "join", token), 1, "because it has a CORRUPT alarm", "canceled; nothing was changed")
 	wantExit(t, three.operatorCommand(t, "join", token, "--yes"), 0, isMember, "Moved aside")

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"slices"
 
 	"kvd/internal/bootstrap"
 	"kvd/internal/replica/maintenance"
@@ -61,22 +62,29 @@ func removeRejoinMarker(dataDir string, logger *slog.Logger) {
 	}
 }
 
-// reportCorrupt logs changes to the set of members that have a CORRUPT alarm.
+// The descriptions of CORRUPT alarms that the log and the service's status share.
+const (
+	ownDataDiffers = "this member's data differs from the other members'; replace the member with 'kvd member rejoin'"
+	noQuorumAgrees = "the members' data differs, and no quorum agrees on one version; this member may have the only correct copy, " +
+		`so compare the members before you replace any; see "Data corruption on one member" in the disaster recovery guide`
+)
+
+// reportCorrupt logs changes to the set of members that have a CORRUPT alarm. An alarm for member 0 takes precedence
+// over this member's own, because a replacement could then copy corrupt data.
 func (m *memberRole) reportCorrupt(alarmed []member.ID) {
-	mine := maintenance.Concerns(alarmed, m.opened.ID)
-	was := m.corrupt.Swap(mine)
+	report := func(id, text string) {
+		m.logger.Error(text, systemd.Message(id),
+			slog.String("local-member-id", m.opened.ID.String()), slog.Any("alarmed-members", alarmed))
+	}
 	switch {
-	case mine && !was:
-		m.logger.LogAttrs(context.Background(), slog.LevelError,
-			"this member's data differs from the other members', so the cluster rejects requests; "+
-				"replace the member with 'kvd member rejoin', which also clears its alarm",
-			systemd.Message(systemd.MessageCorrupt), slog.String("local-member-id", m.opened.ID.String()),
-			slog.Any("alarmed-members", alarmed))
-	case was && !mine:
-		m.logger.Info("this member's CORRUPT alarm was cleared", "local-member-id", m.opened.ID.String())
-	case len(alarmed) > 0 && !mine:
-		m.logger.Error("another member's data is corrupt, so the cluster rejects requests",
-			systemd.Message(systemd.MessageOtherCorrupt), slog.Any("alarmed-members", alarmed))
+	case slices.Contains(alarmed, 0):
+		report(systemd.MessageDisagree, "the cluster rejects requests because "+noQuorumAgrees)
+	case slices.Contains(alarmed, m.opened.ID):
+		report(systemd.MessageCorrupt, "the cluster rejects requests because "+ownDataDiffers+", which also clears its alarm")
+	case len(alarmed) > 0:
+		report(systemd.MessageOtherCorrupt, "another member's data is corrupt, so the cluster rejects requests")
+	default:
+		m.logger.Info("the last CORRUPT alarm was cleared", "local-member-id", m.opened.ID.String())
 	}
 }
 

@@ -21,30 +21,42 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestCorruptMemberReportsItsAlarm(t *testing.T) {
+func TestMemberAdvisesItsReplacementOnlyIfAQuorumHasOutvotedIt(t *testing.T) {
 	m, notifier := newManager(t)
 	d := run(t, Inputs{Config: configured(t, flags(t.TempDir())...), Notifier: notifier})
 	d.ready(t)
 	c := d.dial(t)
-	testkit.Must(t, put(t, c, "k", "v"))
-	id := d.log.wait(t, "starting local member", 0)
+	self := testkit.Value(c.Put(t.Context(), "k", "v"))(t).Header.MemberId
 	tell := func(action pb.AlarmRequest_AlarmAction, of uint64) {
 		t.Helper()
 		testkit.Value(pb.NewMaintenanceClient(c.ActiveConnection()).Alarm(t.Context(), &pb.AlarmRequest{Action: action, MemberID: of, Alarm: pb.AlarmType_CORRUPT}))(t)
 	}
-	tell(pb.AlarmRequest_ACTIVATE, 0) // the whole cluster
-	found := d.log.wait(t, "this member's data differs from the other members', so the cluster rejects requests; replace the member with 'kvd member rejoin', which also clears its alarm", 0)
-	if field(found, "message_id") != systemd.MessageCorrupt || field(found, "local-member-id") != field(id, "local-member-id") {
-		t.Errorf("it is %v", found)
+	expectLog := func(message, id string, skip int) {
+		t.Helper()
+		found := d.log.wait(t, message, skip)
+		if field(found, "message_id") != id || field(found, "local-member-id") != member.ID(self).String() {
+			t.Errorf("it is %v", found)
+		}
 	}
-	m.expect(t, "STATUS=", "CORRUPT")
+	const rejects = "the cluster rejects requests because "
+
+	tell(pb.AlarmRequest_ACTIVATE, 0) // the whole cluster
+	expectLog(rejects+noQuorumAgrees, systemd.MessageDisagree, 0)
+	m.expect(t, "STATUS=", "this member may have the only correct copy")
 	if err := put(t, c, "k", "w"); err == nil {
 		t.Error("it still takes a put")
 	}
+	tell(pb.AlarmRequest_ACTIVATE, self)
+	expectLog(rejects+noQuorumAgrees, systemd.MessageDisagree, 1)
+
 	tell(pb.AlarmRequest_DEACTIVATE, 0)
-	d.log.wait(t, "this member's CORRUPT alarm was cleared", 0)
+	expectLog(rejects+ownDataDiffers+", which also clears its alarm", systemd.MessageCorrupt, 0)
+	m.expect(t, "STATUS=", "replace the member with 'kvd member rejoin'")
+
+	tell(pb.AlarmRequest_DEACTIVATE, self)
+	d.log.wait(t, "the last CORRUPT alarm was cleared", 0)
 	tell(pb.AlarmRequest_ACTIVATE, 4711)
-	d.log.wait(t, "another member's data is corrupt, so the cluster rejects requests", 0)
+	expectLog("another member's data is corrupt, so the cluster rejects requests", systemd.MessageOtherCorrupt, 0)
 	testkit.Must(t, d.stop(t))
 }
 

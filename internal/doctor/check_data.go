@@ -2,6 +2,7 @@ package doctor
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/dustin/go-humanize"
@@ -40,21 +41,28 @@ func (e *examination) checkAlarms(r *report) {
 				" on each member's host, then ", disarm,
 				then, "If the member's index is full, delete keys, add memory or raise quota-index-bytes")
 		case pb.AlarmType_CORRUPT:
-			replace := e.replacement()
-			if a.GetMemberID() == 0 {
-				replace = e.replacementOfVoter()
-			}
-			advice = remedy.New("the members' data is inconsistent", then, "Run ", remedy.Command("kvctl endpoint hashkv"),
-				" on each member's host, with the same --rev, to find the member whose hash differs",
-				then, "To replace that member, ", replace, then, "Then run ", disarm)
+			advice = e.adviceForCorruption()
 		}
-		f := r.add(Problem, fmt.Sprintf("%s alarm on %s", a.GetAlarm(), e.NameOf(a.GetMemberID())), advice)
+		f := r.add(Problem, fmt.Sprintf("%s alarm on %s", a.GetAlarm(), e.SubjectOf(a)), advice)
 		f.member = a.GetMemberID()
 		if a.GetAlarm() == pb.AlarmType_NOSPACE { // all members hold the same data
 			f.dueTo(e.alarmCause(pb.AlarmType_NOSPACE))
 		}
 	}
 	r.passIfEmpty("none")
+}
+
+// adviceForCorruption returns the advice for any CORRUPT alarm. While the whole cluster has one, a member's own alarm
+// does not show that its data is the incorrect version.
+func (e *examination) adviceForCorruption() remedy.Remedy {
+	if slices.ContainsFunc(e.Alarms, func(a *pb.AlarmMember) bool { return a.GetAlarm() == pb.AlarmType_CORRUPT && a.GetMemberID() == 0 }) {
+		return remedy.New("no quorum agrees on the data, so any member may have the only correct copy",
+			then, "Compare the members before you replace any, ",
+			`as described under "Data corruption on one member" in the disaster recovery guide`)
+	}
+	return remedy.New("the members' data is inconsistent", then, "Run ", remedy.Command("kvctl endpoint hashkv"),
+		" on each member's host, with the same --rev, to find the member whose hash differs",
+		then, "To replace that member, ", e.replacement(), then, "Then run ", remedy.Kvctl("alarm disarm"))
 }
 
 func (e *examination) checkSpace(r *report) {

@@ -62,14 +62,26 @@ func TestPromotionIsNotAdvisedForAPossiblyCorruptLearner(t *testing.T) {
 	}
 }
 
+func TestNoReplacementIsAdvisedWhileTheWholeClusterIsAlarmed(t *testing.T) {
+	e := healthyExamination(3)
+	e.Alarms = []*pb.AlarmMember{{Alarm: pb.AlarmType_CORRUPT}, {MemberID: 2, Alarm: pb.AlarmType_CORRUPT}}
+	found := findingsOf(e.checkAlarms)
+	if len(found) != 2 {
+		t.Fatalf("the findings are %v", found)
+	}
+	for _, f := range found {
+		if remedy := plain(f.Remedy); strings.Contains(remedy, "rejoin") || !strings.Contains(remedy, "the only correct copy") {
+			t.Errorf("%s: the remedy is %q", f.Found, remedy)
+		}
+	}
+}
+
 func TestReplacingOneOfTwoVotersRequiresARecovery(t *testing.T) {
 	for size, want := range map[int]bool{2: true, 3: false} {
 		e := healthyExamination(size)
 		e.Alarms, e.hashes[2].Hash = []*pb.AlarmMember{{Alarm: pb.AlarmType_CORRUPT}}, 8
-		for _, f := range []Finding{findingsOf(e.checkAlarms)[0], findingsOf(e.checkData)[0]} {
-			if strings.Contains(plain(f.Remedy), "kvd cluster recover") != want {
-				t.Errorf("with %d voters, the remedy is %q", size, plain(f.Remedy))
-			}
+		if remedy := plain(findingsOf(e.checkData)[0].Remedy); strings.Contains(remedy, "kvd cluster recover") != want {
+			t.Errorf("with %d voters, the remedy is %q", size, remedy)
 		}
 	}
 }

@@ -196,6 +196,14 @@ func (c *Cluster) NameOf(id uint64) string {
 	return fmt.Sprintf("%x", id)
 }
 
+// SubjectOf returns the name of the member that has an alarm. Member 0 stands for the whole cluster.
+func (c *Cluster) SubjectOf(a *pb.AlarmMember) string {
+	if a.GetMemberID() == 0 {
+		return "the whole cluster"
+	}
+	return c.NameOf(a.GetMemberID())
+}
+
 // Names returns the members' names as a comma-separated list.
 func Names(members []*Member) string {
 	var names []string

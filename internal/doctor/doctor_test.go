@@ -175,6 +175,9 @@ func TestEachProblemIsFoundWithItsRemedy(t *testing.T) {
 		{"corrupt", 3, func(e *examination) {
 			e.Alarms = []*pb.AlarmMember{{MemberID: 2, Alarm: pb.AlarmType_CORRUPT}}
 		}, Problem, "alarms", "CORRUPT alarm on m2", "endpoint hashkv"},
+		{"no quorum agrees on the data", 3, func(e *examination) {
+			e.Alarms = []*pb.AlarmMember{{Alarm: pb.AlarmType_CORRUPT}}
+		}, Problem, "alarms", "CORRUPT alarm on the whole cluster", "Compare the members before you replace any"},
 		{"alarms not told", 3, func(e *examination) { e.AlarmsErr = rpctypes.ErrUserEmpty }, Warning, "alarms", "could not list the alarms", "--user root"},
 		{"alarms not told to this user", 3, func(e *examination) { e.AlarmsErr, e.hasCredentials = rpctypes.ErrPermissionDenied, true }, Warning, "alarms", "could not list the alarms", "root role"},
 		{"an index near its quota", 3, func(e *examination) {

@@ -513,6 +513,21 @@ func TestCorruptMemberIsRemovedBeforeItsServiceStops(t *testing.T) {
 	testkit.Contains(t, s.output.String(), "has rejoined the cluster as member abc")
 }
 
+func TestRejoinWarnsOnlyIfNoQuorumAgreesOnTheData(t *testing.T) {
+	for _, want := range []bool{false, true} {
+		s := newRejoinFixture(t)
+		s.runAsService()
+		s.fakeCluster.alarmed = []member.ID{s.id}
+		if want {
+			s.fakeCluster.alarmed = []member.ID{0}
+		}
+		testkit.Must(t, s.run())
+		if beforePlan, _, _ := strings.Cut(s.output.String(), "Plan for"); strings.Contains(beforePlan, "the only correct copy") != want {
+			t.Errorf("with the alarms of %v, the command printed:\n%s", s.fakeCluster.alarmed, s.output.String())
+		}
+	}
+}
+
 func TestVoterIsNotAddedAtTheCostOfQuorum(t *testing.T) {
 	for name, change := range map[string]func(*fakeCluster){
 		"beside one member":   func(c *fakeCluster) { c.all = c.all[:1] },

@@ -76,7 +76,7 @@ groups:
           severity: critical
         annotations:
           summary: 'A CORRUPT alarm is active for {{ $labels.instance }}: the members'' data differs.'
-          description: '`kvctl alarm list` names the corrupt member. Replace its data with `kvd member rejoin`.'
+          description: 'Run `kvctl doctor` before you replace a member. If no quorum agrees, any member may have the only correct copy.'
       - alert: KvdChecksDisagree
         expr: |-
           increase(kvd_corruption_checks_total{job=~"kvd.*", result="disagreed"}[1h]) > 0
@@ -84,7 +84,7 @@ groups:
           severity: critical
         annotations:
           summary: 'A corruption check on {{ $labels.instance }} found that the members'' data differs.'
-          description: '`kvctl alarm list` names the corrupt member.'
+          description: '`kvctl alarm list` names the corrupt member. If an alarm has no `memberID`, no quorum agrees.'
   - name: kvd-requests
     rules:
       - alert: KvdRequestsFail

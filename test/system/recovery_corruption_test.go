@@ -72,16 +72,20 @@ func (s *site) withCanary(do func()) func() {
 // corruptionAlarms follows "Data corruption on one member".
 func (s *site) corruptionAlarms() {
 	one, two, three := s.hosts[0], s.hosts[1], s.hosts[2]
-	s.repair("a member has a CORRUPT alarm", s.withCanary(func() {
+	corruptHost3 := func() {
 		id := one.run("printf %u 0x$(kvctl member list | grep host3 | cut -d, -f1)")
 		s.corruptValue(three)
 		one.waitFor("kvctl alarm list", "memberID:"+id+" alarm:CORRUPT")
+	}
+	s.repair("a member has a CORRUPT alarm", s.withCanary(func() {
+		corruptHost3()
 		one.expect("! kvctl put rejected write", "corrupt cluster")
 		s.rejoin(three, one)
 	}))
 	// awaitAlarm waits for the alarm of member 0, and compares the members as the guide says.
 	awaitAlarm := func() {
 		one.waitFor("kvctl alarm list | grep -v 'memberID:[1-9]'", "alarm:CORRUPT")
+		one.waitFor("systemctl show -P StatusText kvd", "this member may have the only correct copy")
 		hash := "kvctl endpoint hashkv --rev=" + one.run(`kvctl get canary --consistency=s -w fields | sed -n 's/^"ModRevision" : //p'`) + " | cut -d, -f2"
 		if one.run(hash) == two.run(hash) {
 			one.t.Error("the hashes do not differ")
@@ -99,8 +103,9 @@ func (s *site) corruptionAlarms() {
 		one.run("kvctl alarm disarm")
 	}))
 	s.repair("member 0 has the alarm, and one member is correct", s.withCanary(func() {
+		// A check can always fall between two corruptions, and name the first member. The test therefore waits for that.
+		corruptHost3()
 		s.corruptValue(two)
-		s.corruptValue(three)
 		awaitAlarm()
 		s.hosts[1:].run("systemctl stop kvd")
 		s.runLines(s.commands("Quorum loss"))

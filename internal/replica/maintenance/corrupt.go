@@ -275,15 +275,15 @@ func (c *corruptionChecker) observe(v *state.View) {
 	if now := corruptMembers(v); !slices.Equal(now, c.alarmed) {
 		c.alarmed = now
 		c.corrupt.Set(0)
-		if Concerns(now, c.ID) {
+		if concerns(now, c.ID) {
 			c.corrupt.Set(1)
 		}
 		c.Corrupt(now)
 	}
 }
 
-// Concerns reports whether the alarmed IDs include member id, or 0, which stands for the whole
+// concerns reports whether the alarmed IDs include member id, or 0, which stands for the whole
 // cluster.
-func Concerns(alarmed []member.ID, id member.ID) bool {
+func concerns(alarmed []member.ID, id member.ID) bool {
 	return slices.Contains(alarmed, id) || slices.Contains(alarmed, 0)
 }

@@ -424,7 +424,7 @@ func TestClusterWideAlarmConcernsEveryMember(t *testing.T) {
 		alarmed []member.ID
 		want    bool
 	}{{nil, false}, {ids(2), true}, {ids(3), false}, {ids(0, 3), true}} {
-		if got := Concerns(c.alarmed, 2); got != c.want {
+		if got := concerns(c.alarmed, 2); got != c.want {
 			t.Errorf("%v: %v", c.alarmed, got)
 		}
 	}
