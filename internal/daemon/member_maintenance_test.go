@@ -31,9 +31,9 @@ func TestMemberAdvisesItsReplacementOnlyIfAQuorumHasOutvotedIt(t *testing.T) {
 		t.Helper()
 		testkit.Value(pb.NewMaintenanceClient(c.ActiveConnection()).Alarm(t.Context(), &pb.AlarmRequest{Action: action, MemberID: of, Alarm: pb.AlarmType_CORRUPT}))(t)
 	}
-	expectLog := func(message, id string, skip int) {
+	expectLog := func(message, id string, occurrence int) {
 		t.Helper()
-		found := d.log.wait(t, message, skip)
+		found := d.log.wait(t, message, occurrence)
 		if field(found, "message_id") != id || field(found, "local-member-id") != member.ID(self).String() {
 			t.Errorf("it is %v", found)
 		}
