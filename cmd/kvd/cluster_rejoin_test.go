@@ -193,8 +193,7 @@ func TestOneCommandReplacesAMember(t *testing.T) {
 		testkit.Value(pb.NewMaintenanceClient(one.client(t).ActiveConnection()).Alarm(boundedContext(t), alarm))(t)
 	}
 	setAlarm(pb.AlarmRequest_ACTIVATE, 0)
-	wantExit(t, three.operatorCommand(t, "join", one.token(t)), 1,
-		"may give up the only correct copy", "because the whole cluster has a CORRUPT alarm", "canceled; nothing was changed")
+	wantExit(t, three.operatorCommand(t, "join", one.token(t), "--yes"), 1, "nothing was changed", "the only correct copy")
 	setAlarm(pb.AlarmRequest_DEACTIVATE, 0)
 
 	// A member with a CORRUPT alarm is still running.

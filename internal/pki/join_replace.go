@@ -34,8 +34,6 @@ type Preview struct {
 	ReplacesVoter bool `json:"replaces-voter,omitempty"`
 	// Vacancy is true if a voter with the host's name has been removed in order to be replaced.
 	Vacancy bool `json:"vacancy,omitempty"`
-	// NoQuorumAgrees is true if the whole cluster has a CORRUPT alarm, so that any member may be the correct one.
-	NoQuorumAgrees bool `json:"no-quorum-agrees,omitempty"`
 	// Members is the member list.
 	Members []member.Member `json:"members,omitempty"`
 	// Restored is true if the cluster began with the data of a snapshot or backup.
@@ -68,8 +66,6 @@ func (s *JoinServer) preview(ctx context.Context, k *keys, record *TokenRecord, 
 		Restored:    s.Restored,
 		Settings:    s.cluster.Settings(),
 		Vacancy:     c.Vacancy().Awaits(host.Name),
-
-		NoQuorumAgrees: slices.Contains(c.Corrupt, 0),
 	}
 	var old survey.Member
 	if m := host.replacedMember(all, record.host(host.Key)); m != nil {

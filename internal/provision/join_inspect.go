@@ -130,8 +130,6 @@ func (j *join) findDefect(ctx context.Context, p *pki.Preview) string {
 		return "its WAL is unreadable"
 	case !j.hasData():
 		return "its WAL is missing"
-	case p.MemberState == pki.MemberCorrupt && p.NoQuorumAgrees:
-		return "the whole cluster has a CORRUPT alarm"
 	case p.MemberState == pki.MemberCorrupt:
 		return "it has a CORRUPT alarm"
 	case j.facts.host.Listing != hoststate.Listed:

@@ -29,9 +29,6 @@ func (j *join) showReplacement() {
 	if hoststate.Of(j.facts.host) == hoststate.Unknown {
 		j.Printf("Warning: %s.", j.describeUnknown())
 	}
-	if r.NoQuorumAgrees {
-		j.Printf("Warning: %s.", noQuorumAgrees)
-	}
 	j.Printf("To join this host as a new member, this command will:")
 	if r.reason != "" {
 		j.supervisor.announce("  - stop the service %s and its socket units", j.service.unit)

@@ -26,10 +26,6 @@ const unlinkedRemedy = "to keep the data, stop that cluster, start the old membe
 	"and rejoin the other hosts to them\n" +
 	"to give it up, run this command without --yes"
 
-// noQuorumAgrees warns of a replacement while the whole cluster has a CORRUPT alarm.
-const noQuorumAgrees = "no quorum agrees on the data, so this host may give up the only correct copy, or receive a corrupt one; " +
-	`compare the members first, as "Data corruption on one member" in the disaster recovery guide describes`
-
 // rejoinFacts is what a rejoin has observed, in addition to the local member.
 type rejoinFacts struct {
 	cluster   survey.Cluster
@@ -52,8 +48,6 @@ type rejoinPlan struct {
 	cluster member.ClusterID
 	state   hoststate.State
 	votes   bool // the new member is to be a voter, at once or by promotion
-
-	noQuorumAgrees bool // the whole cluster has a CORRUPT alarm
 }
 
 // covers reports whether the approval of p holds for current. Someone else may have removed the old member meanwhile.
@@ -132,8 +126,7 @@ func (r *rejoin) plan(f rejoinFacts) (rejoinPlan, error) {
 	p.request = r.newRequest(c, p)
 	p.promote = p.request.New.Learner && p.votes
 	_, obstacle := replace.Plan(c, p.request)
-	p.noQuorumAgrees = slices.Contains(c.Corrupt, 0)
-	isAlarmed := slices.Contains(c.Corrupt, p.self.ID) || p.noQuorumAgrees
+	isAlarmed := slices.Contains(c.Corrupt, p.self.ID) || slices.Contains(c.Corrupt, 0)
 	isHealthy := p.request.Stop == replace.AfterRemoval && r.serving && !isAlarmed
 	isUnsafe := obstacle != nil && obstacle.Cause == replace.Unsafe
 	switch {
@@ -290,9 +283,6 @@ func (r *rejoin) planUpdate(ctx context.Context, all []member.Member) (*member.M
 
 // printPlan prints the steps of the plan.
 func (r *rejoin) printPlan(p rejoinPlan) {
-	if p.noQuorumAgrees {
-		r.Printf("Warning: %s.", noQuorumAgrees)
-	}
 	r.Printf("Plan for member %q at %s, with data in %s:", r.self.Name, strings.Join(r.self.PeerURLs, ", "), r.dataDir)
 	if p.foreign {
 		r.Printf("  - leave the cluster that this data belongs to; keys that only that cluster has are not copied")

@@ -392,6 +392,11 @@ func TestRejoinRejectsUnsafeChanges(t *testing.T) {
 		{"another member at this place", func(s *rejoinFixture) { s.fakeCluster.all[0].ID, s.fakeCluster.all[2].ID = s.id, 77 }, "is it the right data directory?"},
 		{"a member that runs elsewhere", func(s *rejoinFixture) { s.fakeCluster.down = nil }, "n3 at " + ownURL + ", is running"},
 		{"the only good data", func(s *rejoinFixture) { s.fakeCluster.alarmed = []member.ID{1, 2} }, "the CORRUPT alarm is for n1 at"},
+		{"a stopped member that may be correct", func(s *rejoinFixture) { s.fakeCluster.alarmed = []member.ID{0} }, "the only correct copy"},
+		{"a running member that may be correct", func(s *rejoinFixture) {
+			s.runAsService()
+			s.fakeCluster.alarmed = []member.ID{0}
+		}, "the only correct copy"},
 		{"a healthy member", func(s *rejoinFixture) { s.runAsService() }, "is running and has no CORRUPT alarm"},
 		{"a member that the quorum needs", func(s *rejoinFixture) {
 			s.runAsService()
@@ -513,19 +518,12 @@ func TestCorruptMemberIsRemovedBeforeItsServiceStops(t *testing.T) {
 	testkit.Contains(t, s.output.String(), "has rejoined the cluster as member abc")
 }
 
-func TestRejoinWarnsOnlyIfNoQuorumAgreesOnTheData(t *testing.T) {
-	for _, want := range []bool{false, true} {
-		s := newRejoinFixture(t)
-		s.runAsService()
-		s.fakeCluster.alarmed = []member.ID{s.id}
-		if want {
-			s.fakeCluster.alarmed = []member.ID{0}
-		}
-		testkit.Must(t, s.run())
-		if beforePlan, _, _ := strings.Cut(s.output.String(), "Plan for"); strings.Contains(beforePlan, "the only correct copy") != want {
-			t.Errorf("with the alarms of %v, the command printed:\n%s", s.fakeCluster.alarmed, s.output.String())
-		}
-	}
+func TestRemovedMemberRejoinsWhileTheWholeClusterHasAnAlarm(t *testing.T) {
+	s := newRejoinFixture(t)
+	s.fakeCluster.all, s.fakeCluster.alarmed = s.fakeCluster.all[:2], []member.ID{0}
+	testkit.Must(t, s.run())
+	testkit.Contains(t, s.output.String(), "it again, as a learner")
+	testkit.Contains(t, s.output.String(), "The cluster still has a CORRUPT alarm")
 }
 
 func TestVoterIsNotAddedAtTheCostOfQuorum(t *testing.T) {

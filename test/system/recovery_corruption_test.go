@@ -99,6 +99,7 @@ func (s *site) corruptionAlarms() {
 		awaitAlarm()
 		three.run("systemctl start --no-block kvd")
 		three.waitFor("kvctl get --prefix '' --consistency=s", s.canary())
+		one.runOnTerminal("kvctl member remove host2")
 		s.rejoin(two, one)
 		one.run("kvctl alarm disarm")
 	}))

@@ -176,21 +176,23 @@ func (p *planner) checkQuorum() *Obstacle {
 }
 
 // checkData makes sure that a removal does not give up the only intact copy of the data or of the CA
-// keys. An operator may know better than an alarm, but an automatic mechanism does not.
+// keys. An operator may know better than another member's alarm, but an automatic mechanism does not.
 func (p *planner) checkData() *Obstacle {
 	others := p.Members.Without(p.Old)
 	isCorrupt := func(m survey.Member) bool { return slices.Contains(p.Corrupt, m.ID) }
 	isIntact := func(m survey.Member) bool { return !isCorrupt(m) }
 	mayHaveKeys := func(m survey.Member) bool { return m.IsUp() && (m.Role == nil || !m.Role.LacksCAKeys) }
-	isForOthers := slices.Contains(p.Corrupt, 0) || others.Any(isCorrupt)
 	switch {
 	case !p.removes:
 	case p.Spare != 0 && p.Alarms > 0:
 		return blockedf(Unsafe, `an alarm prevents its replacement; see "kvctl alarm list"`)
-	case p.Automatic && isForOthers:
+	case slices.Contains(p.Corrupt, 0):
+		return blockedf(Unsafe, "the whole cluster has a CORRUPT alarm, so any member may have the only correct copy of the data; "+
+			`follow "Data corruption on one member" in the disaster recovery guide`)
+	case p.Automatic && others.Any(isCorrupt):
 		return blockedf(Unsafe, "the cluster has a CORRUPT alarm that is not this member's, "+
 			"so the others' data cannot be trusted; run 'kvctl doctor'")
-	case isIntact(p.old) && !slices.Contains(p.Corrupt, 0) && !others.Voters().Any(isIntact):
+	case isIntact(p.old) && !others.Voters().Any(isIntact):
 		return blockedf(Unsafe, "the CORRUPT alarm is for %s, not for this member; run this command there", others.Voters())
 	case p.Spare != 0 && p.removesVoter() && !others.Any(mayHaveKeys):
 		return blockedf(Unsafe, `no running member holds the CA keys, so it may hold the only copy; `+

@@ -134,6 +134,8 @@ func TestObstaclesPreventEveryStep(t *testing.T) {
 		"needed afterward":  {func(m *model, r *Request) { m.at(2).Presence, r.Stop = survey.Down, AfterRemoval }, NoQuorum},
 		"the only voter":    {func(m *model, _ *Request) { m.at(1).Learner, m.at(2).Learner = true, true }, Unsafe},
 		"the only good one": {func(m *model, _ *Request) { m.Corrupt = []member.ID{1, 2} }, Unsafe},
+		"no agreement":      {func(m *model, _ *Request) { m.Corrupt = []member.ID{0} }, Unsafe},
+		"also an own alarm": {func(m *model, _ *Request) { m.Corrupt = []member.ID{0, 3} }, Unsafe},
 		"another's alarm":   {func(m *model, r *Request) { m.Corrupt, r.Automatic = []member.ID{1}, true }, Unsafe},
 		"no room":           {func(_ *model, r *Request) { r.MaxLearners = 0 }, TooManyLearners},
 		"autopilot's turn":  {func(m *model, _ *Request) { m.Record = survey.SpareRecord([]member.ID{1, 2}) }, Busy},
