@@ -193,7 +193,7 @@ func TestOneCommandReplacesAMember(t *testing.T) {
 		testkit.Value(pb.NewMaintenanceClient(one.client(t).ActiveConnection()).Alarm(boundedContext(t), alarm))(t)
 	}
 	setAlarm(pb.AlarmRequest_ACTIVATE, 0)
-	wantExit(t, three.operatorCommand(t, "join", one.token(t), "--yes"), 1, "nothing was changed", "the only correct copy")
+	wantExit(t, three.operatorCommand(t, "join", one.token(t), "--yes"), 78, "nothing was changed", "the only correct copy")
 	setAlarm(pb.AlarmRequest_DEACTIVATE, 0)
 
 	// A member with a CORRUPT alarm is still running.
